@@ -158,20 +158,16 @@ def holds_do_not_exclude() -> None:
 
 
 def refused_writes_are_sent() -> None:
-    """A write that admission control has refused is sent all the same."""
-    from kvstore.node.replication.admission import Admission
+    """A write that a leader's queue has refused is logged all the same."""
+    from kvstore.node.flow.write_queue import WriteQueues
 
-    admit = Admission.admit_write
+    refuse = WriteQueues._refuse
 
-    def admit_write(self: Any, name: Any, byte_count: int, write: Any, send: Any, refuse: Any) -> Any:
-        def refuse_and_send(error: Exception) -> None:
-            refuse(error)
-            write.done = lambda *_: None
-            send(write)
+    def refuse_and_log(self: Any, call: Any, error: Any) -> None:
+        refuse(self, call, error)
+        self._host.propose(self._host.replicas[call.shard], call, has_waited=True)
 
-        return admit(self, name, byte_count, write, send, refuse_and_send)
-
-    replace(Admission, "admit_write", admit_write)
+    replace(WriteQueues, "_refuse", refuse_and_log)
 
 
 MUTANTS: dict[str, Callable[[], None]] = {

@@ -1,4 +1,4 @@
-"""Bursts of large writes, more than admission control lets run at once.
+"""Bursts of large writes, more than a leader keeps in its log.
 
 Each write is sent once, and its key is read after the burst. The linearizability checker then finds a value
 whose write was refused as not applied. The history has a short name for each value.
@@ -19,7 +19,7 @@ from kvstore.errors import BY_CODE, NotApplied, Overloaded
 KEYS = [f"{{burst}}/{number}" for number in range(96)]
 VALUE_BYTES = 128 << 10
 TIMEOUTS_MS = (10, 50, 250, 4000)
-"""On a machine of any speed, some of these are too short to wait for admission."""
+"""On a machine of any speed, some of these are too short for the write queue."""
 
 
 class Burst(Workload):

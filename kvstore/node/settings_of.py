@@ -95,14 +95,15 @@ def replica_limits(config: Config) -> ReplicaLimits:
     return ReplicaLimits(
         queue_ops_max=limits.shard_queue_ops_max,
         queue_bytes_max=limits.shard_queue_bytes_max,
+        waiting_bytes_max=waiting_bytes_max(config),
         entry_commands_max=limits.entry_commands_max,
         entry_bytes_max=limits.entry_bytes_max,
     )
 
 
 def waiting_bytes_max(config: Config) -> int:
-    """The most bytes of writes that may wait for admission to one shard. It equals what the shard's leader
-    can hold in its queue and as uncommitted log entries."""
+    """The most bytes of writes that may wait in a queue for one shard. It equals what the shard's leader
+    can hold for its next entries and as uncommitted ones."""
     return config.limits.shard_queue_bytes_max + raft_settings(config).uncommitted_bytes_max
 
 

@@ -33,7 +33,6 @@ def install(node: Node, config: Config) -> tuple[Api, list[ClientProtocol]]:
         keys.quotas.covers,
         node.router.disk_guard.is_needed,
         keys.renewals.running,
-        node.host.overload,
     )
     node.member.siblings.serve_metrics(backend.own_exposition)
     backend.old_site.learn(node.cluster_map.successor.name)

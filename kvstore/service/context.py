@@ -7,6 +7,7 @@ from typing import Protocol, TypeVar
 
 from kvstore.base.reserve import caller_label
 from kvstore.node.meta.access import Credentials
+from kvstore.node.replication.calls import Requester
 from kvstore.rules.access.caller import Caller
 from kvstore.store.commands import RequestIdentity
 from kvstore.types import ShardId
@@ -17,7 +18,7 @@ Done = Callable[[T | None, BaseException | None], None]
 """The callback of an operation. It gets either the result or the error."""
 
 
-class Context(Protocol):
+class Context(Requester, Protocol):
     """One request, independent of its protocol. Reading a property may raise InvalidArgument, because a port
     may parse it only then."""
 
@@ -26,9 +27,6 @@ class Context(Protocol):
     """The shard that serves the whole request, or None if there is no single one. The service sets it."""
     started_s: float
     """When the request arrived. All times are in the clock of `Runtime.now`."""
-
-    @property
-    def deadline(self) -> float: ...
 
     @property
     def timeout_s(self) -> float | None:

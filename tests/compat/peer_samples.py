@@ -177,6 +177,7 @@ SAMPLES: list[peer.PeerMessage] = [
         (N1,),
     ),
     peer.PredictedClock(SHARD, Term(7), 1_800_000, True),
+    peer.WithdrawWrite(77),
     peer.MetricsRequest(7),
     peer.MetricsReply(7, b'kv_keys{node="n1+2"} 1.0\n'),
 ]

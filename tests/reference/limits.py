@@ -224,25 +224,27 @@ GROUPS = {
         (
             "committed entries that a node has yet to apply",
             "node.replication.unapplied:BYTES_MAX",
-            "above an equal share, a leader refuses writes above 16 KiB that store data (429). "
-            "A follower takes no entries, but only above the budget of the kept log if that is more",
+            "above an equal share, a follower takes no entries, "
+            "but only above the budget of the kept log if that is more",
         ),
         (
-            "writes above 16 KiB that a node runs at once; half as much again with many shards",
-            "node.replication.admission:RUNNING_BYTES_MAX",
-            "the others wait",
+            "unapplied writes in the logs of the shards that a node leads, plus one for each shard",
+            "node.flow.write_queue:LOG_BYTES_MAX",
+            "the others wait in the shard's [write queue](../operations/troubleshoot.md#overload)",
         ),
+        ("the time that a leader needs to apply them", "node.flow.write_queue:WORK_S", "the others wait"),
+        ("writes in a write queue", "limits.shard_queue_ops_max", OVERLOADED),
         (
-            "their first wait in a transaction across shards, which locks other keys meanwhile",
-            "node.txn.coordinator:RESEND_S",
-            OVERLOADED,
-        ),
-        (
-            "those that wait for one shard, beyond the first 32 MiB",
+            "their size, beyond the first 32 MiB",
             "limits.shard_queue_bytes_max",
             f"{OVERLOADED}. Redis clients wait, and get `TRYAGAIN` at four times the sum",
         ),
-        ("writes that are queued for a shard", "limits.shard_queue_ops_max", OVERLOADED),
+        (
+            "the wait there of a transaction across shards, which locks other keys meanwhile",
+            "node.flow.rules:PREPARE_WAIT_S_MAX",
+            OVERLOADED,
+        ),
+        ("writes that wait for a sync of their shard's log", "limits.shard_queue_ops_max", OVERLOADED),
         ("their size", "limits.shard_queue_bytes_max", OVERLOADED),
         ("the log entry of one write", "node.settings_of:ENTRY_BYTES_MAX", TOO_LARGE),
         ("unsent responses of a node", "limits.answers_bytes_max", "large responses get 429"),
@@ -494,12 +496,7 @@ GROUPS = {
         ("the time to send a gRPC message", "timeouts.body_s", ENDED),
         ("the time of a write, and of each wait of a read for its shard", "timeouts.request_s", ENDED),
         ("the time of a read, if its client allows so much", "ports.etcd.service.reading:READ_S_MAX", ENDED),
-        (
-            "requests above 64 KiB that a node runs at once",
-            "node.replication.admission:RUNNING_BYTES_MAX",
-            "the others wait",
-        ),
-        ("their wait", "ports.etcd.dispatch:LARGE_WAIT_S_MAX", "an error"),
+        ("the wait of a request above 64 KiB for memory", "ports.etcd.dispatch:LARGE_WAIT_S_MAX", "an error"),
         ("large reads that a node runs at once", "ports.etcd.service.reading:RUNNING_MAX", "the others wait"),
         (
             "the answer to a Range that is sorted, in a Txn, or sent as JSON",

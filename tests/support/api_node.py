@@ -30,6 +30,8 @@ from kvstore.core.wire.peer import Measures
 from kvstore.errors import KvError
 from kvstore.node.backup.change_readers import ChangeReaders
 from kvstore.node.features import SUPPORTED, Features
+from kvstore.node.flow.blocking_queue import BlockingQueues
+from kvstore.node.flow.shedding import LoadShedding
 from kvstore.node.health import Check
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings, NodeRecord
@@ -96,9 +98,9 @@ class InstantRouter:
     def __init__(self, shard_count: int, limits: StoreLimits | None = None) -> None:
         self.shard_map = ShardMap(shard_count)
         self.on_split: list[Callable[[], None]] = []
-        self.admission = SimpleNamespace(waiting_bytes_max=1 << 40)
-        """No write ever waits here."""
         self.runtime = StubRuntime()
+        self.shedding = LoadShedding(self.runtime.now)
+        self.blocking_queues = BlockingQueues(self.runtime.now, 1 << 40)
         self.budget = Budget(self.runtime, 384 << 20)
         self.splits_unanswered = 0
         """If set, the next repeatable write is applied and its answer is lost. The shards then split until
@@ -210,12 +212,6 @@ class InstantRouter:
 
         self._run(call, answer)
 
-    def write_nothing(self, shard: ShardId, done: Done) -> None:
-        if self.held is None:
-            done(None, self.fail.get(shard))
-        else:
-            self.held.append(lambda: done(None, None))
-
     def write_then(
         self,
         shard: ShardId,
@@ -224,7 +220,7 @@ class InstantRouter:
         deadline: float,
         done: Done,
         key: Any = None,
-        **flags: bool,
+        **flags: Any,
     ) -> None:
         self._write(WriteCall(shard, deadline, done, key, command=command, identified=identified, **flags))
 

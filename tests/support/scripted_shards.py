@@ -57,6 +57,7 @@ class Shards:
         key: Any = None,
         *,
         is_doubtful: bool = False,
+        requester: object = None,
     ) -> Promise[Answer]:
         commands.check(command)
         _, (op,) = commands.decode(command)

@@ -21,7 +21,7 @@ class PlainContext:
         self.started_s = node.runtime.now()
         self.deadline = self.started_s + 5
         self.shard = self.timeout_s = self.identity = self.epoch = None
-        self.wants_redirect = False
+        self.wants_redirect = self.has_left = False
 
 
 def outcome(node: ApiNode, call: Callable[[], Any]) -> Any:

@@ -72,6 +72,7 @@ class Connection(tcp.Connection):
         if self._upgrade is not None:
             self._upgrade.end()
         for exchange in tuple(self._open):
+            exchange.has_left = error is not None
             if exchange.stream is not None:
                 exchange.stream.wake()
             if exchange.on_gone is not None:
@@ -157,7 +158,7 @@ class Connection(tcp.Connection):
             closing = b"Connection: keep-alive\r\n"
         if reservation is not None:
             large = LargeExchange(head, body, self, is_last, closing)
-            large.reservation = reservation
+            large.reservation, large.waited_s = reservation, self._reader.waited_s
             self._held.append(large)
             self._pump()
             return
@@ -218,7 +219,7 @@ class Connection(tcp.Connection):
             exchange.respond(self.listener.refusal(error, exchange.headers))
         else:
             reservation.resize(len(exchange.body))
-            exchange.waited_s = reservation.waited_s
+            exchange.waited_s += reservation.waited_s
             self.listener.dispatch(exchange)
 
     def answer(self, request: Request, response: Response) -> None:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Exchange(Request):
-    __slots__ = ("closing", "is_last", "ready", "stream", "takes_chunks")
+    __slots__ = ("closing", "is_last", "ready", "stream", "takes_chunks", "waited_s")
 
     reservation: Reservation | None = None
 
@@ -31,8 +31,9 @@ class Exchange(Request):
         self.address = connection.address
         self.client_name = connection.client_name
         self.sink = connection
-        self.is_answered = False
+        self.is_answered = self.has_left = False
         self.on_end_of_input = self.on_gone = None
+        self.waited_s = sliced.waited_s if (sliced := connection.listener.input) else 0.0
         self.is_last = is_last
         """The connection closes after this response."""
         self.closing = closing
@@ -46,7 +47,7 @@ class Exchange(Request):
 class LargeExchange(Exchange):
     """A request whose body counts in the node's budget until it is answered."""
 
-    __slots__ = ("reservation", "waited_s")
+    __slots__ = ("reservation",)
 
     reservation: Reservation
 

@@ -120,6 +120,7 @@ class Request:
         "address",
         "body",
         "client_name",
+        "has_left",
         "headers",
         "is_answered",
         "method",
@@ -130,7 +131,7 @@ class Request:
     )
 
     waited_s = 0.0
-    """How much of its timeout the request has spent waiting for memory."""
+    """How much of its timeout the request has spent waiting for memory, or for its turn."""
     may_stream = True
     """Whether the handler may answer this request with `respond_stream`."""
     upgrade: Upgrade | None = None
@@ -157,6 +158,8 @@ class Request:
         self.client_name = ""
         self.sink = sink
         self.is_answered = False
+        self.has_left = False
+        """Whether the connection was reset. The writes of one that is only closed must be stored."""
         self.on_gone: Callable[[], None] | None = None
         """Called if the caller disconnects before the response is complete."""
         self.on_end_of_input: Callable[[], None] | None = None

@@ -56,6 +56,8 @@ class RequestReader:
         self._body_limit = ("", 0)
         self.reservation: Reservation | None = None
         """The room for `body`, if that is large."""
+        self.waited_s = 0.0
+        """How long the head of that request has waited for its turn."""
         self.upload: UploadExchange | None = None
         """The request whose body is being received, if that request was already dispatched."""
         self._uploaded_bytes = 0
@@ -280,12 +282,13 @@ class RequestReader:
 
     def _reserve(self, budget: Budget, head: Head, size: int, received_bytes: int) -> Reservation:
         timeout_s = self._server.timeout_s_of(head.headers)
-        if error := self._server.refuse_unread(head.method, head.path, timeout_s):
+        self.waited_s = self._server.input.waited_s if self._server.input else 0.0
+        if error := self._server.refuse_unread(head.method, head.path, size, self.waited_s, timeout_s):
             return budget.turn_away(size, error, self._connection.on_turn)
         kind = head.path if head.path in self._server.bundle_paths else self._body_limit[0]
         group = kind, size > _SHORT_BYTES
         return budget.reserve(
-            group, size, received_bytes, self._connection.on_turn, WAITING_SHARE * timeout_s
+            group, size, received_bytes, self._connection.on_turn, WAITING_SHARE * timeout_s - self.waited_s
         )
 
     def discard_if_refused(self) -> None:

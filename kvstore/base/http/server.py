@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from email.utils import formatdate
+from typing import Protocol
 
 import msgspec
 
@@ -61,6 +62,12 @@ def _consistent(limits: HttpLimits) -> HttpLimits:
     return msgspec.structs.replace(limits, target_bytes_max=target, field_bytes_max=field)
 
 
+class SlicedReads(Protocol):
+    """A `runtime.sliced_input.SlicedInput`."""
+
+    waited_s: float
+
+
 class HttpServer(Listener):
     """Calls `handle` for each request. `handle` must respond once, now or later, and must not block.
 
@@ -88,8 +95,10 @@ class HttpServer(Listener):
             lambda method, target: ("body_bytes_max", self.limits.body_bytes_max)
         )
         self.refusal = refusal or (lambda error, headers: Response(*problem(error)))
-        self.refuse_unread: Callable[[str, str, float], KvError | None] = lambda *_: None
-        """Gets a large request's method, target and timeout before the budget does, and may refuse it."""
+        self.refuse_unread: Callable[[str, str, int, float, float], KvError | None] = lambda *_: None
+        """May refuse a large request before it is read. Gets its method, target, size, wait and timeout."""
+        self.input: SlicedReads | None = None
+        """Tells how long a request has waited for its slice. That counts against its timeout."""
         self.bundle_paths: frozenset[str] = frozenset()
         """Their bodies consist of many small requests, and do not queue behind other paths' bodies."""
         self.takes_uploads = takes_uploads

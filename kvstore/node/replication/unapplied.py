@@ -5,9 +5,7 @@ the bound, the follower stops taking entries. The leader sends them again later,
 compacted them. If it needs this follower for a majority, its writes wait. A follower's bound is
 the log's budget of disk (`disk/maintenance.py`), if that is more than `BYTES_MAX`.
 
-A leader's backlog grows by the writes that time out. Beyond `BYTES_MAX`, a leader that lags refuses large
-ones. It takes small ones, because renewals and releases must enter the log even if their answers come too
-late.
+A leader's backlog is bounded by its write queue (`flow/write_queue.py`).
 """
 
 from collections.abc import Collection
@@ -22,7 +20,7 @@ BYTES_MAX: Final = 192 << 20
 """Summed over all shards. It is generous, because a snapshot costs far more than outlasting a stall."""
 
 
-def is_over_bound(replica: Replica, replicas: Collection[Replica], budget_bytes: int = 0) -> bool:
+def is_over_bound(replica: Replica, replicas: Collection[Replica], budget_bytes: int) -> bool:
     """Each replica may always use an equal share of `BYTES_MAX`, so that one slow tablet does not stop the
     other shards. The sum can thus exceed the bound by `BYTES_MAX`."""
     if replica.unapplied_bytes * len(replicas) <= BYTES_MAX:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from kvstore.core.placement import ShardMap
+from kvstore.node.replication.calls import Requester
 from kvstore.store import commands
 from kvstore.store.kv.ops import lease_of
 from kvstore.store.results import foreign_result
@@ -36,7 +37,8 @@ class TxnPart:
 class TxnPlan:
     """`counts` holds the lengths of the else-branch and the then-branch."""
 
-    def __init__(self, shard_map: ShardMap) -> None:
+    def __init__(self, shard_map: ShardMap, requester: Requester | None = None) -> None:
+        self.requester = requester
         self.shard_map = shard_map
         self.parts: dict[ShardId, TxnPart] = defaultdict(TxnPart)
         self.counts = [0, 0]

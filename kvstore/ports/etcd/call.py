@@ -163,6 +163,10 @@ class EtcdCall:
         return own if own < callers else callers
 
     @property
+    def has_left(self) -> bool:
+        return not self.is_open
+
+    @property
     def has_room(self) -> bool:
         return self._channel.has_room
 

@@ -180,13 +180,17 @@ class Api:
             return route.body_limit, getattr(limits, route.body_limit)
         return "body_bytes_max", BODY_BYTES_MAX
 
-    def refuse_unread(self, method: str, target: str, timeout_s: float) -> KvError | None:
+    def refuse_unread(
+        self, method: str, target: str, size: int, waited_s: float, timeout_s: float
+    ) -> KvError | None:
         """Return an error for a large put to an overloaded shard. The server asks before it reads one."""
         if method != "PUT" or not target.startswith(_KEY_PREFIX) or "redirect" in target.partition("?")[2]:
             return None
         key = target.removeprefix(_KEY_PREFIX).partition("?")[0].encode("utf-8", "surrogateescape")
-        router = self.service.backend.router
-        return router.admission.refuse_unread(router.shard_of(unquote_to_bytes(key)), timeout_s)
+        router, arrived_at = self.service.backend.router, self.now() - waited_s
+        return router.shedding.refusal(
+            router.shard_of(unquote_to_bytes(key)), arrived_at, arrived_at + timeout_s, size
+        )
 
     def _id_of(self, headers: Headers) -> bytes:
         if _REQUEST_ID in headers and (given := api.request_id_of(headers)) is not None:

@@ -227,5 +227,6 @@ class _Answers:
     def _gone(self) -> None:
         self._unstarted.clear()
         for inner in list(self._running):
+            inner.has_left = self._exchange.has_left
             if inner.on_gone is not None:
                 inner.on_gone()

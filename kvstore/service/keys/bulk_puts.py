@@ -97,7 +97,13 @@ class BulkPuts:
         command = commands.encode(identity, [ops[position] for position in part.positions[:count]])
         done = partial(self._on_written, part, count)
         self._router.write_then(
-            part.shard, command, identity is not None, self._deadline, done, is_doubtful=part.is_doubtful
+            part.shard,
+            command,
+            identity is not None,
+            self._deadline,
+            done,
+            is_doubtful=part.is_doubtful,
+            requester=self._context,
         )
 
     def _on_written(self, part: Part, count: int, answer: Answer | None, error: BaseException | None) -> None:

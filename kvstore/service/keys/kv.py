@@ -136,7 +136,9 @@ class Keys:
         on_written = partial(_on_written, type(op), done)
         if plain:
             command = commands.encode(identity, (plain,))
-            self._router.write_then(shard, command, identity is not None, context.deadline, on_written, key)
+            self._router.write_then(
+                shard, command, identity is not None, context.deadline, on_written, key, requester=context
+            )
         elif attachments := attachments_of(context.caller, (op,)):
             write = partial(self._write, shard, key, checked, context, on_written)
             authorized = self._backend.lease_grants.authorize_attachments(context, attachments)
@@ -170,7 +172,9 @@ class Keys:
             else:
                 done(answer, error)
 
-        self._backend.write_then(shard, [op], context.identity, context.deadline, on_answer, is_doubtful)
+        self._backend.write_then(
+            shard, [op], context.identity, context.deadline, on_answer, is_doubtful, context
+        )
 
 
 def _on_authorized(

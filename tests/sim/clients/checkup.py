@@ -158,7 +158,7 @@ class Checkup(Caller):
 
         def attempt() -> None:
             may_fail = not self._judged.is_done
-            # Some seeds count even a tiny prepare as large, and a large one waits only briefly for admission.
+            # Some seeds let a leader keep only a few writes in its log, and a prepare waits only briefly.
             may_be_shed = target == "/v1/txn" and router.LARGE_BYTES < LARGE_BYTES
 
             def answered(response: Response) -> None:

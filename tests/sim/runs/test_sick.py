@@ -36,7 +36,7 @@ def test_a_decision_arrives_although_the_links_of_its_relay_went_silent_too():
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [4163928, 4163935])
 @pytest.mark.always
-def test_a_transaction_that_admission_refuses_succeeds_when_retried(seed):
+def test_a_transaction_that_a_write_queue_refuses_succeeds_when_retried(seed):
     assert not run_seed(seed, kind=Sick).failures
 
 

@@ -484,10 +484,16 @@ class SimCluster:
         return next(ready, names[0])
 
     def hang_up(self, name: NodeId, request: Request | None) -> None:
-        """The caller closes its connection."""
+        """The caller resets its connection."""
+
+        def notice(request: Request) -> None:
+            request.has_left = True
+            if request.on_gone is not None:
+                request.on_gone()
+
         process = self.processes.get(name)
         if process is not None and request is not None:
-            process.runtime.call_soon(lambda: request.on_gone() if request.on_gone is not None else None)
+            process.runtime.call_soon(notice, request)
 
     # ---- looking inside --------------------------------------------------------------------------
 

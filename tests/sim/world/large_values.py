@@ -28,12 +28,14 @@ values_in_heads = patch.object(records, "HEAD_VALUE_BYTES_MAX", 1 << 30)
 
 @contextmanager
 def large_values_of_seed(seed: int) -> Iterator[None]:
-    """Two seeds in five store tiny values apart, and one in seven makes tiny writes wait for admission."""
+    """Two seeds in five store tiny values apart, and one in seven makes tiny writes wait like large ones."""
     with ExitStack() as stack:
         if seed % 5 > 2:
             stack.enter_context(large_above(Random(f"{seed}/large values").choice((0, 4))))
         if seed % 7 == 6:
             stack.enter_context(patch("kvstore.node.replication.routing.router.LARGE_BYTES", 32))
             stack.enter_context(patch("kvstore.ports.redis.service.origin.sender.LARGE_BYTES", 32))
-            stack.enter_context(patch("kvstore.node.replication.admission.RUNNING_BYTES_MAX", 400))
+            stack.enter_context(patch("kvstore.node.replication.host.LARGE_BYTES", 32))
+            stack.enter_context(patch("kvstore.node.flow.write_queue.LOG_BYTES_MAX", 400))
+            stack.enter_context(patch("kvstore.node.flow.blocking_queue.LOG_BYTES_MAX", 400))
         yield

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest.mock import patch
 
+from kvstore.node.flow.write_queue import WriteQueues
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from tests.sim.world.cluster import Process
 
 SLICE_S = 0.04
+
+without_write_queues = patch.object(WriteQueues, "holds", lambda *_: False)
+"""For a test whose puts stand for writes that pass the queue, so that their whole backlog is in the log."""
 
 
 def slow_down(
@@ -19,7 +24,6 @@ def slow_down(
 
     def work_on(replica: Replica) -> None:
         if (left_s := due_at.get(replica, 0.0) - host.runtime.now()) > 0:
-            replica.slice_count += 1
             host.runtime.call_later(min(left_s + 1e-4, SLICE_S), work_on, replica)
         else:
             host.mark_dirty(replica)

@@ -87,11 +87,6 @@ def acknowledge(service: Service, context: Any) -> None:
     service.batches.acknowledge(context, [0])
 
 
-def wait_for_turn(service: Service, context: Any) -> None:
-    service.backend.overload = SimpleNamespace(lines={}, turn=lambda *_: None)
-    service.batches.turn(context, [KEY], 1, lambda: context.deadline)
-
-
 def open_watch(service: Service, context: Any) -> Any:
     plan = WatchPlan(Interest(KEY), None)
     return service.watches.open(context, plan, STYLES[False, False], lambda: ListStream(b""))
@@ -167,7 +162,6 @@ CASES: dict[str, Case] = {
     "keys.write_then": Case("write app/", lambda s, c: promised(s.keys.write_then, c, Put(KEY, b"v"))),
     "batches.run_then": Case("write app/", lambda s, c: in_batch(s, c, Put(KEY, b"v"))),
     "batches.try_puts_then": Case("write app/", lambda s, c: bulk(s, c, Put(KEY, b"v"))),
-    "batches.turn": Case(ANY_USER, wait_for_turn),
     "batches.acknowledge": Case(ANY_USER, acknowledge),
     "ranges.scan": Case("read app/", lambda s, c: s.ranges.scan(c, APP, Freshness(), False).page()),
     "ranges.scan_keys": Case(

@@ -28,6 +28,8 @@ from kvstore.errors import (
     Unavailable,
     WrongRoute,
 )
+from kvstore.node.flow import rules
+from kvstore.node.flow.shedding import LoadShedding
 from kvstore.node.replication.calls import (
     Answer,
     Call,
@@ -93,6 +95,14 @@ class Forward(msgspec.Struct):
     """The time at which the request or its reply counts as lost."""
     doubt_at: float
     sent_at: float
+    is_withdrawn: bool = False
+
+
+class _Withdrawn:
+    """The requester of a forwarded write that its sender has withdrawn."""
+
+    has_left = True
+    started_s = deadline = 0.0
 
 
 class Forwarder:
@@ -109,7 +119,9 @@ class Forwarder:
         park: Callable[[Call], None],
         hear_sealed: Callable[[object], None],
         is_silent: Callable[[NodeId], bool],
+        shedding: LoadShedding,
     ) -> None:
+        self._shedding = shedding
         self._host = host
         self._clocks = clocks
         self._leaders = leaders
@@ -134,6 +146,9 @@ class Forwarder:
                 wait_s = max(0.0, wait_s)
             due = doubt_at = min(due, now + wait_s + WAIT_SLACK_S)
         if type(call) is WriteCall:
+            if rules.is_unwanted(call, now):
+                call.fail(rules.unwanted())
+                return
             call.stage = Stage.PROPOSED
             message = peer.ForwardWrite(number, call.shard, call.command, call.identified, timeout_ms)
         elif type(call) is UnloggedCall:
@@ -171,6 +186,8 @@ class Forwarder:
             call.stage = Stage.WAITING
             self._park(call)
         else:
+            if reply.error == Overloaded.code and type(call) is WriteCall:
+                self._shedding.note_refusal(call)
             fields = dict(reply.fields)
             detail = str(fields.pop("detail", ""))
             unknown = OutcomeUnknown if call.is_write else Unavailable
@@ -270,6 +287,10 @@ class Forwarder:
                 # This write cannot be resent, because it could apply twice. Fail it now, not at its deadline.
                 del self._forwards[number]
                 call.fail(OutcomeUnknown(f"{node} led shard {call.shard} and was lost before it answered"))
+            elif type(call) is WriteCall and call.is_abandoned and not forward.is_withdrawn:
+                forward.is_withdrawn = True
+                if self._host.features.may_send(peer.WithdrawWrite):
+                    self._host.post(node, Lane.APPEND, peer.WithdrawWrite(number))
         return silent
 
     def _is_lost(self, call: Call, node: NodeId) -> bool:
@@ -294,8 +315,9 @@ class ForwardReceiver:
         self._seen: OrderedDict[tuple[NodeId, int], None] = OrderedDict()
         """The senders and ids of recent writes, oldest first. It is an OrderedDict because removing a plain
         dict's oldest key gets slow."""
+        self._unanswered: dict[tuple[NodeId, int], WriteCall] = {}
         host.register({peer.ForwardWrite: self._on_write, peer.ForwardRead: self._on_read})
-        host.register({peer.ForwardWait: self._on_wait})
+        host.register({peer.ForwardWait: self._on_wait, peer.WithdrawWrite: self._on_withdraw})
 
     def on_unlogged(self, kind: type, handler: Callable[[Any, float, Done], None]) -> None:
         """Register the handler for a message that forwards a call which bypasses the log
@@ -317,11 +339,17 @@ class ForwardReceiver:
         done = partial(self._on_written, node, write.id, deadline)
         call = WriteCall(write.shard, deadline, done, command=write.command, identified=write.identified)
         call.is_direct = call.is_forwarded = True
+        self._unanswered[node, write.id] = call
         self._accept(call)
+
+    def _on_withdraw(self, node: NodeId, message: peer.WithdrawWrite) -> None:
+        if (call := self._unanswered.get((node, message.id))) is not None:
+            call.requester = _Withdrawn()
 
     def _on_written(
         self, node: NodeId, number: int, deadline: float, answer: Answer | None, error: BaseException | None
     ) -> None:
+        self._unanswered.pop((node, number), None)
         reply = _reply(number, answer, error)
         if not self._send(node, reply):
             self._held_replies_of(node).hold(reply, deadline)

@@ -62,7 +62,7 @@ class EtcdLeases:
         state = await self._space.state(context.deadline)
         stored_id, owner = lease_id(number), context.caller.name.encode()
         op = GrantTo(stored_id, ttl_s * 1000, owner) if owner else Grant(stored_id, ttl_s * 1000)
-        result = await self._space.write(op, context.deadline)
+        result = await self._space.write(op, context.deadline, context)
         if code_of(result) == PRECONDITION_FAILED:
             raise Conflict("lease already exists")
         require_ok(result)

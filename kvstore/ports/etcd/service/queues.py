@@ -185,7 +185,7 @@ class _Step:
     identity = None
     epoch = None
     timeout_s = None
-    wants_redirect = False
+    wants_redirect = has_left = False
 
     def __init__(self, backend: Backend, context: Context) -> None:
         self._backend = backend

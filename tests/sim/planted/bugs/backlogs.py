@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 from unittest.mock import patch
 
+from kvstore.node.flow import rules
+from kvstore.node.flow.shedding import LoadShedding
+from kvstore.node.flow.write_queue import WriteQueue, WriteQueues
 from kvstore.node.leases.expiry import Expiry
 from kvstore.node.leases.renewals import Renewals
-from kvstore.node.replication.line import Missed
-from kvstore.node.replication.overload import Overload
 from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.routing.forwarding import ForwardReceiver
 from kvstore.node.replication.succession import Succession
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim, sick
 
 EXPIRY = "tests/sim/stories/replication/test_expiry_in_backlogs.py::"
-LINES = "tests/sim/stories/replication/test_lines.py::"
+QUEUE = "tests/sim/stories/replication/test_write_queue.py::"
 WAITS = "wait for the backlog"
 
 
@@ -67,20 +69,64 @@ def renewals_not_announced() -> Iterator[None]:
 @planted(
     0,
     "an overloaded leader logs every write",
-    shown_by=LINES + "test_at_five_times_the_load_most_of_the_capacity_is_used_and_no_backlog_is_left",
+    shown_by=QUEUE + "test_at_five_times_the_load_most_of_the_capacity_is_used_and_no_backlog_is_left",
     sign="too few finish in time",
 )
 def no_write_waits() -> Iterator[None]:
-    with patch.object(Overload, "holds", lambda *_: False):
+    with patch.object(WriteQueues, "holds", lambda *_: False):
         yield
 
 
 @planted(
     0,
-    "writes are refused before any has missed its deadline",
-    shown_by=LINES + "test_a_burst_that_just_fits_into_its_deadline_is_served_whole_and_in_order",
+    "writes are refused although they could finish in time",
+    shown_by=QUEUE + "test_a_burst_that_just_fits_into_its_deadline_is_served_whole_and_in_order",
     sign="refused or reordered",
 )
 def refused_too_soon() -> Iterator[None]:
-    with patch.object(Missed, "concerns", lambda *_: True):
+    with patch.object(rules, "RESERVE_S", 60.0):
+        yield
+
+
+@planted(
+    0,
+    "a write is logged after its deadline",
+    shown_by=QUEUE + "test_a_later_step_of_a_batch_is_not_logged_after_the_deadline",
+    sign="logged after its deadline",
+)
+def late_write_is_logged() -> Iterator[None]:
+    with patch.object(rules, "is_unwanted", lambda *_: False):
+        yield
+
+
+@planted(
+    0,
+    "a leader does not learn that the caller of a forwarded write has left",
+    shown_by=QUEUE + "test_the_put_of_a_caller_that_has_left_stays_out_of_the_log",
+    sign="a caller that left",
+)
+def write_not_withdrawn() -> Iterator[None]:
+    with patch.object(ForwardReceiver, "_on_withdraw", lambda *_: None):
+        yield
+
+
+@planted(
+    0,
+    "writes that pass the queue keep it waiting for ever",
+    shown_by=QUEUE + "test_writes_that_pass_and_keep_the_log_full_starve_no_put",
+    sign="puts are starved",
+)
+def queue_starves() -> Iterator[None]:
+    with patch.object(WriteQueue, "passed_bytes", property(lambda _: 0, lambda *_: None), create=True):
+        yield
+
+
+@planted(
+    0,
+    "a follower builds every batch for a leader that refuses them",
+    shown_by=QUEUE + "test_a_follower_refuses_most_batches_unbuilt_and_the_shard_stays_busy",
+    sign="built in vain",
+)
+def nothing_is_shed() -> Iterator[None]:
+    with patch.object(LoadShedding, "note_refusal", lambda *_: None):
         yield

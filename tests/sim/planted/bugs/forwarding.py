@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from unittest.mock import patch
 
-from kvstore.node.replication.admission import Admission
+from kvstore.node.flow.write_queue import WriteQueues
 from kvstore.node.replication.routing.held_reads import HeldReads
 from kvstore.node.replication.routing.held_replies import HeldReplies
 from kvstore.node.replication.routing.router import Router
@@ -49,31 +49,16 @@ def replies_never_held() -> Iterator[None]:
 
 @planted(
     0,
-    "a write that admission control has refused is sent all the same",
+    "a write that a leader's queue has refused is logged all the same",
     shown_by="tests/sim/stories/service/test_overload.py::"
     "test_at_five_times_the_capacity_most_of_it_is_used_and_refused_writes_are_absent",
 )
 def refused_write_is_sent() -> Iterator[None]:
-    admit = Admission.admit_write
+    refuse = WriteQueues._refuse
 
-    def admit_wrongly(self, shard, byte_count, write, send, refuse):
-        def refuse_and_send(error):
-            refuse(error)
-            write.done = lambda *_: None
-            send(write)
+    def refuse_and_log(self, call, error):
+        refuse(self, call, error)
+        self._host.propose(self._host.replicas[call.shard], call, has_waited=True)
 
-        return admit(self, shard, byte_count, write, send, refuse_and_send)
-
-    with patch.object(Admission, "admit_write", admit_wrongly):
-        yield
-
-
-@planted(
-    0,
-    "a write that cannot finish in time is held until just before its deadline",
-    shown_by="tests/sim/stories/service/test_overload.py::"
-    "test_writes_that_cannot_finish_in_time_are_refused_long_before_their_deadline",
-)
-def hopeless_write_waits() -> Iterator[None]:
-    with patch("kvstore.node.replication.admission._Queue.hopeless", lambda *_: None):
+    with patch.object(WriteQueues, "_refuse", refuse_and_log):
         yield

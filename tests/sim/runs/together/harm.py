@@ -262,8 +262,8 @@ class NoHarm:
                 served_at = -math.inf
 
     def _write(self, key: str, via: str) -> bool:
-        """Some seeds count even an empty put as large, and admission rightly sheds large writes on a stalling
-        disk. A delete needs no admission, like a small put of a real node."""
+        """Some seeds count even an empty put as large, and large writes are rightly shed on a stalling disk.
+        A delete is smaller, like a small put of a real node."""
         if self._site.ask("PUT", f"/v1/kv/{key}", via=via):
             return True
         may_be_shed = router.LARGE_BYTES < LARGE_BYTES and self._has_stalling_disk()

@@ -17,6 +17,7 @@ from tests.sim.clients.key_clients import Client
 from tests.sim.stages.move_story import MoveStory
 from tests.sim.stages.rebuild_story import SHARD, cut_logs
 from tests.sim.world.slices import slices
+from tests.sim.world.slow_apply import without_write_queues
 from tests.support.shares import always, few_slow
 
 
@@ -50,6 +51,7 @@ def test_an_only_replica_moves() -> None:
     assert story.hosts() == [story.target]
 
 
+@without_write_queues
 def test_a_move_ends_although_the_leader_always_has_entries_to_apply() -> None:
     def write(_answer: object = None) -> None:
         if not story.has_swapped():

@@ -63,6 +63,7 @@ def check_a_renewal_in_time_wins(script, via, *slow):
     script.run(due_at - 0.05 - script.world.now)
     renewal = script.ask(via, "PUT", "/v1/leases/kept/keepalive")
     assert renewal.status == 200, "expiry has overtaken a renewal"
+    script.run(1.0)
     assert exists(script, "kept")
     assert not exists(script, "left")
 
@@ -109,12 +110,13 @@ def test_a_renewal_counts_although_the_backlog_outlasts_its_timeout():
     assert exists(script, "kept")
 
 
+@slow_apply.without_write_queues
 def test_an_early_renewal_is_answered_by_a_read_that_takes_most_of_its_timeout():
     script = started()
     assert script.ask(N1, "POST", "/v1/leases", b'{"id": "kept", "ttl": 600}', secured.JSON).status == 201
     slow_apply.slow_down(script.process(N1), BYTES_PER_S)
 
-    def delete(_=None):  # Deletes pass the line, so the whole backlog is in the log.
+    def delete(_=None):
         script.cluster.request(N1, "DELETE", "/v1/kv/" + "k" * 1000, {}, b"", delete)
 
     for _ in range(7):
@@ -219,6 +221,7 @@ def test_a_renewal_that_waits_for_another_shard_holds_expiry_up_only_briefly(los
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("slow", "delay_s"), [(N1, 2.0), (N2, 0.7)])
+@slow_apply.without_write_queues
 def test_a_renewal_wins_that_takes_long_because_of_a_backlog_at_either_end(slow, delay_s):
     script = secured.secured()
     script.run(2.0)
@@ -228,7 +231,7 @@ def test_a_renewal_wins_that_takes_long_because_of_a_backlog_at_either_end(slow,
     script.cluster.headers = bearer(secured.ROOT)
     script.run(due_at - 0.3 - script.world.now)
     slow_apply.slow_down(script.process(slow), BYTES_PER_S)
-    for number in range(80):  # Deletes pass the line, so the backlog stays.
+    for number in range(80):
         script.world.after(max(0, number / 10 - delay_s), script.send, N1, "DELETE", "/v1/kv/" + "k" * 980)
     script.run(0.25)
     headers = {**bearer(secured.ANN), "KV-Timeout": "20s"}

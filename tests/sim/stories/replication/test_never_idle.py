@@ -7,6 +7,7 @@ import pytest
 from tests.sim.stages.bank import OPENING, Bank
 from tests.sim.stages.script import N1, N2, N3
 from tests.sim.world.slices import slices
+from tests.sim.world.slow_apply import without_write_queues
 
 
 @contextmanager
@@ -18,7 +19,7 @@ def never_idle(bank, *replicas):
             script.send(N1, "PUT", f"/v1/kv/{key}", b"x")
         script.world.after(0.02, write, replica, key)
 
-    with slices(1, lambda each: 0.03 if each in replicas else 0):
+    with without_write_queues, slices(1, lambda each: 0.03 if each in replicas else 0):
         for replica in replicas:
             write(replica, bank.key_in(replica.shard, "busy"))
         script.run(1)

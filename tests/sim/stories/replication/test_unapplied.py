@@ -78,14 +78,13 @@ def test_it_keeps_its_leader_and_confirms_reads_while_writes_wait_for_it():
     assert (put.status, script.replica(N1).core.term) == (200, term)
 
 
-def test_as_a_leader_it_refuses_only_large_writes_beyond_the_bound():
+def test_as_a_leader_it_keeps_further_writes_out_of_its_log():
     script = started()
     script.lead(N3)
     with stalled(script), patch.object(Succession, "hand_over_if_slow"):
         statuses = [script.put(N1, f"k{number}", VALUE).status for number in range(12)]
-        script.put(N1, "small", "v")
-    assert statuses == [504] * 10 + [429] * 2
-    assert script.values(N1, ["k9", "k10", "small"]) == {"k9": VALUE, "k10": None, "small": "v"}
+    assert statuses == [504] + [429] * 11
+    assert script.values(N1, ["k0", "k1"]) == {"k0": VALUE, "k1": None}
     put_many(script, 1)
 
 

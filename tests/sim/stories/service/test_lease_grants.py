@@ -25,7 +25,7 @@ ANNS_KEYS = [b"ann/%d" % number for number in range(8)]
 
 class Context:
     shard = timeout_s = identity = epoch = None
-    wants_redirect = False
+    wants_redirect = has_left = False
 
     def __init__(self, backend, user):
         self.credentials = (f"Bearer {TOKENS[user]}", "", "10.9.9.9")

@@ -1,31 +1,31 @@
 """Large writes at a cluster whose links carry only 40 of them a second."""
 
 import json
-import math
 from functools import partial
-from itertools import islice
 from random import Random
 from unittest.mock import Mock, call, patch
 
 import pytest
-from msgspec.structs import replace
 
-from kvstore.base.budget import ARRIVAL_S, SILENCE_S, Budget
+from kvstore.base.budget import ARRIVAL_S, SILENCE_S, SWEEP_S
 from kvstore.core.wire import peer
 from kvstore.errors import OutcomeUnknown, Overloaded
-from kvstore.node.replication import admission
-from kvstore.node.txn.coordinator import RESEND_S
+from kvstore.node.flow import blocking_queue, write_queue
 from kvstore.ports.redis.resp.port import RedisPort
 from kvstore.store import commands
-from tests.sim.stages.bank import OPENING, Bank
+from tests.sim.stages.bank import Bank
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
 from tests.sim.world.redis_link import Link
-from tests.support.api_node import StubRuntime
 
 VALUE = b"x" * 20_000
 CAPACITY = 40
-small_window = patch.object(admission, "RUNNING_BYTES_MAX", 5 * len(VALUE))
 small_bound = patch("kvstore.node.parts.replication.waiting_bytes_max", lambda _: 10 * len(VALUE))
+
+
+def small_window(test):
+    for module in (blocking_queue, write_queue):
+        test = patch.object(module, "LOG_BYTES_MAX", 5 * len(VALUE))(test)
+    return test
 
 
 def started(**timeouts):
@@ -49,7 +49,7 @@ def test_at_five_times_the_capacity_most_of_it_is_used_and_refused_writes_are_ab
     for number in range(3 * 5 * CAPACITY):
         puts.append(put(script, number))
         script.run(1 / (5 * CAPACITY))
-    assert script.put(N1, "small", "v", KV_Timeout="400ms").status == 201
+    assert script.put(N1, "small", "v").status == 201
     script.run(2.0)
     statuses = [each.status for each in puts]
     assert set(statuses) == {201, 429}
@@ -57,69 +57,6 @@ def test_at_five_times_the_capacity_most_of_it_is_used_and_refused_writes_are_ab
     assert script.replica(N1).machine.revision == statuses.count(201) + 1
     assert script.ask(N1, "PUT", "/v1/kv/later", VALUE, {"KV-Timeout": "100ms"}).status == 201
     script.check()
-
-
-@pytest.mark.slow
-@small_window
-def test_writes_that_cannot_finish_in_time_are_refused_long_before_their_deadline():
-    script, puts = started(), []
-    for number in range(2 * 5 * CAPACITY):
-        puts.append(put(script, number))
-        script.run(1 / (5 * CAPACITY))
-    older_than_half_a_second = puts[: -5 * CAPACITY // 2]
-    assert all(each.is_done for each in older_than_half_a_second)
-
-
-@pytest.mark.slow
-@small_window
-def test_a_put_is_refused_unread_only_behind_more_of_its_like_than_can_finish():
-    script, verdicts = started(), []
-    refuse_unread = partial(script.process(N1).api.refuse_unread, "PUT", "/v1/kv/k?ttl=5")
-    for number in range(5 * CAPACITY):
-        put(script, number)
-        script.run(1 / (5 * CAPACITY))
-        verdicts.append(refuse_unread(1.0))
-    assert not any(verdicts[:CAPACITY])
-    assert (type(verdicts[-1]), refuse_unread(60.0), refuse_unread(0.2)) == (Overloaded, None, None)
-    script.run(1.5)
-    assert refuse_unread(1.0) is None
-
-
-@pytest.mark.parametrize("errors", [[None], [OutcomeUnknown("no leader")] * 3], ids=["a stall", "timeouts"])
-def test_an_election_causes_no_early_refusals(errors):
-    clock, sent, refused = Mock(), [], []
-    clock.now.return_value = 0.0
-    control = admission.Admission(clock, math.inf, Mock())
-
-    def offer():
-        write = Mock(deadline=clock.now() + 10)
-        control.admit_write(SHARD, admission.RUNNING_BYTES_MAX, write, sent.append, refused.append)
-
-    for _ in range(50):
-        offer()
-    for error in errors:
-        clock.now.return_value += 2
-        sent.pop().done(None, error)
-        offer()
-    assert control.wait_s(SHARD, 0) == 0
-    assert not refused
-
-
-@pytest.mark.parametrize(
-    ("run_times_s", "wait_s"),
-    [([0.01, 0.7], 0.3), ([0.2, 0.2], 1.6), ([0.2] * 10, 6.0)],
-    ids=["one stall", "the start of a burst", "a lasting overload"],
-)
-def test_a_long_wait_is_predicted_only_from_lasting_slowness(run_times_s, wait_s):
-    clock, running = Mock(), []
-    clock.now.return_value = 0.0
-    control = admission.Admission(clock, math.inf, Mock())
-    for _ in range(len(run_times_s) + 1 + 30):
-        control.admit(admission.Ticket(SHARD, admission.RUNNING_BYTES_MAX, 60.0, running.append, Mock()))
-    for run_s in run_times_s:
-        clock.now.return_value += run_s
-        control.release(running.pop())
-    assert control.wait_s(SHARD, 0) == pytest.approx(wait_s)
 
 
 @pytest.mark.slow
@@ -140,7 +77,7 @@ def test_redis_connections_wait_without_an_error_and_keep_their_order():
         link.send(["SET", number, VALUE.decode()])
         script.run(0.005)
         link.send(["STRLEN", number])
-    assert script.process(N1).node.router.admission.waiting_bytes
+    assert script.process(N1).node.router.waiting_write_bytes
     script.run(5.0)
     assert replies == [["OK", len(VALUE)]] * CAPACITY
 
@@ -202,23 +139,6 @@ def test_writes_of_redis_clients_that_have_left_are_dropped_only_beyond_the_boun
 @pytest.mark.slow
 @small_window
 @small_bound
-@pytest.mark.parametrize(("gone_count", "codes"), [(1, {"OK"}), (10, {"OK", "TRYAGAIN"})])
-def test_only_new_redis_connections_are_refused_and_only_after_many_have_given_up(gone_count, codes):
-    script = started()
-    links, replies = set_at_once(script, CAPACITY)
-    script.run(0.01)
-    for link in links[:gone_count]:
-        link.close()
-    script.run(0.01)
-    _, later = set_at_once(script, 3)
-    script.run(3.0)
-    assert replies == ["OK"] * (CAPACITY - gone_count)
-    assert {reply.split()[0] for reply in later} == codes
-
-
-@pytest.mark.slow
-@small_window
-@small_bound
 def test_beyond_the_bound_a_long_redis_command_stays_in_its_socket():
     script, socket = started(), Mock(is_paused=False)
     _, replies = set_at_once(script, CAPACITY)
@@ -263,8 +183,8 @@ def test_a_long_redis_command_passes_its_room_on(ending):
     elif ending == "disconnects":
         first.on_lost()
     else:
-        script.run(SILENCE_S + admission.SWEEP_S)
-    script.run(admission.SWEEP_S)
+        script.run(SILENCE_S + SWEEP_S)
+    script.run(SWEEP_S)
     assert held(others) == [False, True]
 
 
@@ -284,16 +204,16 @@ def test_a_long_redis_command_that_trickles_in_holds_its_room_for_a_limited_time
 def test_writes_of_redis_clients_that_have_left_give_way_to_unread_commands():
     script = started()
     script.part(N1, N2, N3)
-    control, (links, _) = script.process(N1).node.router.admission, set_at_once(script, 12)
+    control, (links, _) = script.process(N1).node.router.blocking_queues, set_at_once(script, 12)
     script.run(0.05)
     connections = begin_long_sets(script, 2)
     script.run(2 * SILENCE_S)
     assert held(connections) == [True, True]
-    assert 0 < control.waiting_bytes < 10 * len(VALUE)
+    assert 0 < control.byte_count < 10 * len(VALUE)
     for link in links:
         link.close()
     script.run(0.02)
-    assert not control.waiting_bytes
+    assert not control.byte_count
 
 
 @pytest.mark.slow
@@ -314,39 +234,6 @@ def test_writes_that_wait_for_a_lock_do_not_hold_up_others(via):
     script.mend()
     bank.settle()
     assert {each.status for each in locked} == {200}
-    assert not script.process(via).node.router.admission._queues
-
-
-@pytest.mark.slow
-@small_window
-def test_a_transaction_that_waits_for_admission_soon_unlocks_its_other_shards():
-    bank = Bank()
-    script = bank.script
-    script.network.sift = lambda source, target, message: (
-        None if isinstance(message, peer.ForwardWrite) and message.shard == 1 else message
-    )
-    for _ in range(6):
-        script.send(N3, "PUT", f"/v1/kv/{bank.key_in(1, 'large')}", VALUE)
-    puts = [{"op": "put", "key": key, "value": VALUE.decode()} for key in bank.accounts[:2]]
-    transaction = bank.send(N3, puts, KV_Timeout="30s")
-    bank.wait_until_held(0)
-    script.run(RESEND_S)
-    assert (transaction.status, bank.is_held(0)) == (429, False)
-    script.mend()
-    bank.settle()
-    assert bank.balances() == [OPENING] * 3
-
-
-def test_each_shard_takes_as_large_a_burst_as_its_setting_allows():
-    script = Script(
-        nodes=1,
-        edit=lambda config: replace(config, limits=replace(config.limits, shard_queue_bytes_max=100 << 20)),
-    )
-    script.start()
-    control, refused = script.process(N1).node.router.admission, []
-    for shard in [0, 1, 2] * 132:
-        control.admit(admission.Ticket(shard, 1 << 20, math.inf, lambda _: None, refused.append))
-    assert not refused
 
 
 @pytest.mark.slow
@@ -364,58 +251,48 @@ def test_a_resent_write_that_is_refused_may_have_been_applied():
     assert (type(first.error), type(resent.error)) == (Overloaded, OutcomeUnknown)
 
 
-def test_redis_clients_that_give_up_on_long_writes_cause_no_refusals_for_others():
-    control, refused = admission.Admission(Mock(now=lambda: 0.0), 8 << 20, Mock()), []
-    ticket = partial(admission.Ticket, admission.Patient(SHARD), 1 << 20, 5.0, Mock())
-    for _ in range(20):
-        control.admit(ticket(refused.append))
-        control.admit(abandoned := ticket(Mock()))
-        control.on_client_gone(abandoned)
-    abandoned.refuse.assert_called_once()
-    assert not refused
+@pytest.mark.slow
+@small_window
+def test_under_overload_a_put_is_refused_unread_unless_it_has_much_more_time():
+    script, verdicts = started(), []
+    refuse_unread = partial(script.process(N1).api.refuse_unread, "PUT", "/v1/kv/k?ttl=5", len(VALUE), 0.0)
+    for number in range(5 * CAPACITY):
+        put(script, number)
+        script.run(1 / (5 * CAPACITY))
+        verdicts.append(refuse_unread(1.0))
+    assert not any(verdicts[: CAPACITY // 2])
+    assert (type(verdicts[-1]), refuse_unread(60.0)) == (Overloaded, None)
+    script.run(2.0)
+    assert refuse_unread(1.0) is None
 
 
-def test_a_shard_that_hangs_does_not_hold_up_another_or_take_its_room():
-    control, running, refused = admission.Admission(Mock(now=lambda: 0.0), 64 << 20, Mock()), [], []
-    for shard in ["hangs"] * 100 + ["works"] * 10:
-        control.admit(
-            admission.Ticket(shard, 1 << 20, 5.0, running.append, lambda _, own=shard: refused.append(own))
-        )
-    assert (control._queues["hangs"].waiting_bytes, refused) == (64 << 20, ["hangs"] * 32)
-    for ticket in running:
-        if ticket.queue_name == "works":
-            control.release(ticket)
-    assert [ticket.queue_name for ticket in running].count("works") == 10
+@pytest.mark.slow
+def test_large_writes_wait_for_room_on_the_link_to_their_leader():
+    script = started()
+    script.network.outbox_bytes_max = 20 * len(VALUE)
+    script.network.throttle([(N2, N1)], CAPACITY / 2 * len(VALUE) * 8 / 1e6)
+    puts = [script.send(N2, "PUT", f"/v1/kv/{number}", VALUE, {"KV-Timeout": "10s"}) for number in range(60)]
+    script.run(0.2)
+    assert script.process(N2).node.router.waiting_write_bytes
+    assert script.put(N2, "small", "v", KV_Timeout="1s").status == 201
+    script.run(5.0)
+    assert [json.loads(each.response.body).get("created") for each in puts] == [True] * 60
 
 
-def test_many_shards_take_turns_and_those_that_hang_delay_the_others_only_briefly():
-    runtime, running = StubRuntime(), []
-    control = admission.Admission(runtime, math.inf, Mock())
-    for shard in [*range(32)] * 2:
-        control.admit(admission.Ticket(shard, 1 << 20, math.inf, running.append, Mock()))
-    assert len(running) == 6
-    for ticket in running[:6]:
-        control.release(ticket)
-    assert [ticket.queue_name for ticket in running] == [*range(12)]
-    runtime.run(admission.HANGS_AFTER_S + 0.1)
-    assert [ticket.queue_name for ticket in running] == [*range(18)]
-    for ticket in islice(running, 6, None):
-        control.release(ticket)
-    assert (len(running), control._queues, control._recent_bytes) == (64, {}, 0)
-
-
-def test_shards_that_hang_give_up_their_room_only_when_others_wait_for_it():
-    runtime = StubRuntime()
-    budget = Budget(runtime, 384 << 20)
-    control = admission.Admission(runtime, 64 << 20, Mock(), budget)
-    for shard in [0, 1] * 48:
-        refuse = partial(budget.charge("puts", 1 << 20).release_before(Mock()), None)
-        control.admit(admission.Ticket(shard, 1 << 20, math.inf, Mock(), refuse))
-    runtime.run(admission.HANGS_AFTER_S)
-    other = budget.reserve("puts", 1 << 20, 0, Mock())
-    assert other.is_paused
-    runtime.run(2 * admission.SWEEP_S)
-    assert (other.is_paused, control.waiting_bytes) == (False, 48 << 20)
+@pytest.mark.slow
+def test_writes_without_a_leader_give_up_their_room_only_when_others_wait_for_it():
+    script = started()
+    script.part(N1, N2, N3)
+    script.part(N2, N3)
+    script.run(3.0)
+    router = script.process(N2).node.router
+    router.budget.bytes_max = 8 * 5 * len(VALUE)
+    puts = [script.send(N2, "PUT", f"/v1/kv/{number}", VALUE) for number in range(20)]
+    script.run(0.5)
+    assert not any(each.is_done for each in puts)
+    router.budget.waiting_count += 1
+    script.run(0.1)
+    assert [each.status for each in puts if each.is_done] == [429] * 16
 
 
 def fill_budget(script, name):

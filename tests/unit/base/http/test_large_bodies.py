@@ -7,6 +7,7 @@ import pytest
 from kvstore.base.budget import ARRIVAL_S, Budget
 from kvstore.base.http.messages import Response
 from kvstore.base.http.server import HttpLimits, HttpServer
+from kvstore.base.runtime.sliced_input import SlicedInput
 from kvstore.errors import Overloaded
 from tests.support.api_node import StubRuntime
 from tests.support.http_socket import Wire, bodies_of, get, post_of, status_of
@@ -138,3 +139,22 @@ async def test_pipelined_bodies_arrive_whole_or_are_refused_and_no_ending_leaks(
         for answer, body in zip(bodies_of(wire.answers), bodies[wire], strict=True):
             assert answer == body or (len(body) > 18 and b"requests_bytes_max" in answer)
     assert (port.budget.used_bytes, port.budget.waiting_count) == (0, 0)
+
+
+@pytest.mark.parametrize("error", [None, ConnectionResetError()], ids=["closed", "reset"])
+async def test_only_a_reset_means_that_the_caller_has_left(error):
+    port = Port()
+    wire = port.connect(post_of(1) + b"x")
+    wire.connection.eof_received()
+    assert not port.requests[0].has_left
+    wire.connection.connection_lost(error)
+    assert port.requests[0].has_left == bool(error)
+
+
+@pytest.mark.parametrize("size", [1, SIZE])
+async def test_the_wait_for_a_slice_of_input_counts_against_the_timeout(size):
+    port = Port()
+    port.server.input = SlicedInput(port.runtime)
+    port.server.input.waited_s = 0.5
+    port.connect(post_of(size) + bytes(size))
+    assert port.requests[0].waited_s == 0.5

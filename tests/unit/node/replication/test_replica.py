@@ -147,7 +147,7 @@ class TestWrites:
         desk = Desk()
         desk.replica._clock._base_ms, desk.replica._clock._base_at = 5_000, 100.0
         desk.replica.led_term = desk.replica._clock._term = desk.core.term
-        _call, caller = desk.write(put())
+        _call, caller = desk.write(put(), deadline=105.0)
         desk.replica.propose_queue(101.25)
         desk.take()
         assert caller.answer.clock_ms == 6_250

@@ -19,7 +19,7 @@ from kvstore.errors import (
 from kvstore.node.txn.coordinator import (
     FINISH_EVERY_S,
     NOT_AFTER_MS,
-    RESEND_S,
+    PREPARE_RESEND_S,
     CommittedTxn,
     Transactions,
 )
@@ -127,7 +127,7 @@ def test_missing_vote_decides_nothing(desk: Desk) -> None:
     assert isinstance(desk.run(X, Y).error, OutcomeUnknown)
     assert desk.shards.ops(DECIDE) == []
     again = [time for shard, op, time in desk.shards.asked if shard == Y]
-    assert again[1] - again[0] == pytest.approx(RESEND_S)
+    assert again[1] - again[0] == pytest.approx(PREPARE_RESEND_S)
     assert len({op[1] for _, op in desk.shards.ops(PREPARE)}) == 1, "it is asked for the same thing"
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from kvstore.base.config import Limits
 from kvstore.base.config.settings import EtcdSettings
-from kvstore.node.replication import admission
+from kvstore.errors import Overloaded
 from kvstore.ports.etcd import dispatch
 from kvstore.ports.etcd.api.encoding import varint
 from kvstore.ports.etcd.api.messages import pb
@@ -430,39 +430,6 @@ def test_requests_beyond_the_nodes_memory_fail_one_by_one(node):
     assert_usable(peer)
 
 
-def test_large_requests_run_a_few_at_a_time_and_then_have_all_their_time(node, monkeypatch):
-    monkeypatch.setattr(admission, "RUNNING_BYTES_MAX", 150_000)
-    node.call("Put", PUT)
-    peer, large = Peer(node), pb.PutRequest(key=b"a", value=bytes(100_000))
-    held = node.router.held = []
-    peer.send(b"".join(unary(stream, "Put", large) for stream in range(1, 11, 2)) + unary(11, "Put", PUT))
-    peer.send(reset(1) + reset(5))
-    assert len(held) == 3
-    peer.wait(20)
-    node.router.held = None
-    while held:
-        held.pop()()
-    node.runtime.turn()
-    assert [peer.status(each) for each in (3, 7, 9, 11)] == [(0, "")] * 4
-    assert node.router.deadlines[-2:] == [node.runtime.now() + 5] * 2
-    assert node.call("Range", GET).kvs[0].version == 6
-
-
-def test_a_request_is_refused_at_its_first_bytes_only_for_uploads_on_its_own_connection(node, monkeypatch):
-    monkeypatch.setattr(admission.Admission, "wait_s", lambda _, name, ahead_bytes: ahead_bytes / 300_000)
-    slow, other, content = Peer(node), Peer(node), prefixed(pb.PutRequest(key=b"a", value=bytes(100_000)))
-
-    def is_refused(peer, stream, timeout="1S"):
-        peer.send(headers(stream, "Put", grpc_timeout=timeout) + data(stream, content[:20_000]))
-        return peer.status(stream) is not None
-
-    assert [is_refused(slow, stream) for stream in (1, 3, 5)] == [False, False, True]
-    assert not is_refused(slow, 7, "9S")
-    assert not is_refused(other, 1)
-    slow.send(reset(1) + data(3, content[20_000:], ends=True))
-    assert [is_refused(slow, stream) for stream in (9, 11)] == [False, True]
-
-
 @pytest.mark.parametrize(("timeout", "is_refused"), [("2S", True), ("3S", False)])
 def test_a_request_is_refused_if_its_connection_is_too_busy_to_deliver_it_in_time(node, timeout, is_refused):
     peer, content = Peer(node), prefixed(pb.PutRequest(key=b"a", value=bytes(1_000_000)))
@@ -475,7 +442,9 @@ def test_a_request_is_refused_if_its_connection_is_too_busy_to_deliver_it_in_tim
 
 
 def test_after_a_refused_upload_the_connections_window_is_narrow_for_a_while(node, monkeypatch):
-    monkeypatch.setattr(admission.Admission, "wait_s", lambda *_: 2.0)
+    monkeypatch.setattr(
+        node.router.shedding, "refusal", lambda _, start, end, *__: Overloaded() if end - start < 2 else None
+    )
     peer, large, windows = Peer(node), pb.PutRequest(key=b"a", value=bytes(1_000_000)), []
     peer.send(headers(1, "Put", grpc_timeout="1S") + data(1, prefixed(large)[:100]))
     for stream in range(3, 75, 2):
@@ -533,8 +502,7 @@ def test_json_over_http2_waits_for_room_or_is_refused(node, share, status):
     assert (peer.fields[1][":status"], budget.used_bytes) == (status, 0)
 
 
-def test_large_requests_that_wait_for_their_client_do_not_hold_up_others(node, monkeypatch):
-    monkeypatch.setattr(admission, "RUNNING_BYTES_MAX", 150_000)
+def test_large_requests_that_wait_for_their_client_do_not_hold_up_others(node):
     large = pb.PutRequest(key=b"a", value=bytes(100_000))
     node.call("Put", large)
     node.port.held = HeldBytes(4_000_000)
@@ -545,17 +513,8 @@ def test_large_requests_that_wait_for_their_client_do_not_hold_up_others(node, m
     for stream in range(1, 25, 2):
         hoarder.send(unary(stream, "Txn", read))
     writer.send(unary(1, "Put", large))
-    assert writer.status(1) is None
-    writer.wait(2)
+    writer.wait(0)
     assert writer.status(1) == (0, "")
-
-
-def test_a_large_request_does_not_wait_for_ever(node, monkeypatch):
-    monkeypatch.setattr(admission, "RUNNING_BYTES_MAX", 0)
-    peer = Peer(node)
-    peer.send(unary(1, "Put", pb.PutRequest(key=b"a", value=bytes(100_000))))
-    peer.wait(31)
-    assert (peer.status(1)[0], "too many requests" in peer.status(1)[1], peer.held.total) == (8, True, 0)
 
 
 def test_a_large_event_reaches_many_watches_over_several_turns(node, monkeypatch):

@@ -32,7 +32,6 @@ from kvstore.errors import (
     TxnConflict,
     Unavailable,
 )
-from kvstore.node.replication.admission import Patient
 from kvstore.node.replication.calls import Done, UnloggedAnswer
 from kvstore.node.replication.routing.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
 from kvstore.ports.redis.engine.commands.streams.entries import has_block_option
@@ -98,7 +97,7 @@ class _Pending(msgspec.Struct, eq=False):
     done: Done | None = None
     """Called with the pipeline's replies, or an error, when the current attempt to send it has ended."""
     end_request: Callable[[bool], None] | None = None
-    """The callback that passes `end_wait` on to admission control or, later, to the pipeline's request."""
+    """The callback that passes `end_wait` on to its queue or, later, to the pipeline's request."""
     ends_early: bool = False
 
     def end_wait(self, wants_reply: bool = False, /) -> None:
@@ -117,6 +116,9 @@ class _Pending(msgspec.Struct, eq=False):
         done, self.done, self.end_request = self.done, None, None
         assert done is not None, "an attempt ends only once"
         done(replies, error)
+
+    def refuse(self, error: KvError) -> None:
+        self.end_attempt(None, error)
 
     def answer(self, replies: list[bytes]) -> None:
         on_replies, self.on_replies = self.on_replies, None
@@ -176,7 +178,7 @@ class Sender:
         if pending.is_abandoned:
             return
         pending.done = partial(self._on_result, pending)
-        # A shared pipeline consists of many clients' small writes, which never wait for admission.
+        # A shared pipeline consists of many clients' small writes, which never wait like a large one.
         is_large = pending.byte_count > LARGE_BYTES and not isinstance(pending.pipeline, wire.SharedPipeline)
         if is_large and pending.mode is not Mode.BLOCKS and not self._reserve(pending):
             pending.end_attempt(None, self._backend.router.budget.refusal())
@@ -202,13 +204,11 @@ class Sender:
     def _admit_large(self, pending: _Pending) -> None:
         router, send = self._backend.router, self._batch_gates[Mode.WRITES].admit
         shard = router.shard_of(pending.pipeline.routing_key or prefix_of(pending.pipeline.database))
-        refuse = partial(pending.end_attempt, None)
-        ticket = router.admission.admit_write(Patient(shard), pending.byte_count, pending, send, refuse)
-        ticket.connected_at = pending.connected_at
-        unread_bytes = partial(
-            router.budget.wanted_bytes, budget_group(self._backend, pending.pipeline.database)
+        group, queues = budget_group(self._backend, pending.pipeline.database), router.blocking_queues
+        pending.end_request = lambda _: queues.on_client_gone(
+            shard, pending, router.budget.wanted_bytes(group)
         )
-        pending.end_request = lambda _: router.admission.on_client_gone(ticket, unread_bytes())
+        queues.add(shard, pending, partial(send, pending))
 
     def _on_result(self, pending: _Pending, result: Replies, error: BaseException | None) -> None:
         """Answers the client, or queues the pipeline again if it has not run."""
