@@ -162,3 +162,22 @@ def test_an_open_peer_port_is_named_within_the_timeout_although_a_node_has_just_
     answer = script.ask(N1, "PUT", "/v1/auth", b'{"mode": "on"}', JSON | {"KV-Timeout": "200ms"})
     assert (answer.status, json.loads(answer.body)["nodes"]) == (409, [N1, N2, N3])
     assert script.world.now - begun_at < 0.2
+
+
+def test_a_user_is_removed_at_a_node_that_learns_of_its_creation_and_removal_at_once() -> None:
+    script = secured()
+    script.run(IN_FORCE_S)
+    cluster_map, rows, revisions = script.process(N2).node.cluster_map, [], []
+
+    def hold_back(page, revision) -> None:
+        rows.extend(page)
+        revisions.append(revision)
+        cluster_map.revision = revision
+
+    with patch.object(cluster_map, "take", hold_back):
+        put(script, N1, "/v1/users/eve", {"roles": ["reader"], "tokens": hashes(EVE)})
+        assert statuses(script, EVE) == [404] * 3
+        assert script.ask(N1, "DELETE", "/v1/users/eve").status == 200
+        script.run(IN_FORCE_S)
+    cluster_map.take(rows, revisions[-1])
+    assert statuses(script, EVE) == [401] * 3
