@@ -185,6 +185,7 @@ SAMPLES: list[peer.PeerMessage] = [
 _by_kind = {type(sample): sample for sample in SAMPLES}
 _COPY = _by_kind[peer.CopiesReply].copies[0]
 GROWN: list[peer.PeerMessage] = [
+    replace(_by_kind[peer.ForwardWrite], is_exempt=True),
     replace(_by_kind[peer.Hello], level=1, supported=2, release="0.3.0", speaks_tls=True, member_at=9),
     replace(
         _by_kind[peer.NodeHeartbeat],

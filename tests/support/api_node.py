@@ -220,6 +220,7 @@ class InstantRouter:
         deadline: float,
         done: Done,
         key: Any = None,
+        is_exempt: bool = False,
         **flags: Any,
     ) -> None:
         self._write(WriteCall(shard, deadline, done, key, command=command, identified=identified, **flags))

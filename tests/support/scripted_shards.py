@@ -57,7 +57,7 @@ class Shards:
         key: Any = None,
         *,
         is_doubtful: bool = False,
-        requester: object = None,
+        **_flow: object,
     ) -> Promise[Answer]:
         commands.check(command)
         _, (op,) = commands.decode(command)

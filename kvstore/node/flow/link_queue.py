@@ -38,15 +38,15 @@ class LinkQueue:
     def byte_count(self) -> int:
         return self._bytes_of.total()
 
-    def holds(self, call: WriteCall, node: NodeId | None) -> bool:
+    def takes(self, call: WriteCall, node: NodeId | None) -> bool:
         """Whether the write must not be sent to `node` now. It then has failed, or will be routed again."""
         host, shard, size = self._host, call.shard, len(call.command)
         host.frames.flush()  # The link counts only what it has been given.
         has_room = node is not None and host.frames.room_bytes(node, Lane.APPEND) > 0
-        if (has_room and shard not in self._bytes_of) or not rules.may_queue(call):
+        if (has_room and shard not in self._bytes_of) or rules.is_exempt(call):
             return False
         now = host.runtime.now()
-        call.queued_at = min(call.queued_at, now)
+        call.queued_at = now if node is None else min(call.queued_at, now)
         self._leaderless_bytes += size if node is None else 0
         is_in_the_way = node is None and self._leaderless_bytes > _LEADERLESS_SHARE * self._budget.bytes_max
         if self._bytes_of[shard] + size > self._shard_bytes_max or (

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from contextlib import suppress
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
@@ -16,8 +18,8 @@ from kvstore.store.etcd.space import KeyValue
 from kvstore.store.kv.ops import Delete, DeleteRange, Incr, Put
 from kvstore.store.leases.ops import Grant, GrantTo
 from kvstore.store.ops import OPS, Packed, unpack
-from kvstore.store.queues.ops import COMPLETE, Enqueue, Purge
-from kvstore.store.txn.ops import PREPARE, transaction_of
+from kvstore.store.queues.ops import Enqueue, Purge
+from kvstore.store.txn.ops import PREPARE, Prepare, Txn
 from kvstore.types import META_SHARD
 
 if TYPE_CHECKING:
@@ -29,10 +31,9 @@ RESERVE_S: Final = 0.4
 PREPARE_WAIT_S_MAX: Final = 1.0
 """A transaction may hold locks in other shards while its prepare waits."""
 
-_QUEUED_CODES: Final = frozenset(
-    code
-    for code, op in OPS.items()
-    if issubclass(op.shape, Put | Incr | Delete | DeleteRange | EtcdTxn | Enqueue | Purge | Grant | GrantTo)
+_KEY_WRITES: Final = (Put, Incr, Delete, DeleteRange, Txn, Prepare, EtcdTxn)
+_CODES: Final = frozenset(
+    code for code, op in OPS.items() if issubclass(op.shape, (*_KEY_WRITES, Enqueue, Purge, Grant, GrantTo))
 )
 
 
@@ -42,27 +43,20 @@ class Queueing(Enum):
     PREPARE = auto()
 
 
-def may_queue(call: WriteCall) -> bool:
-    """False for renewals, releases, acknowledgements, decisions and the node's own ops. They pass every
-    queue, and enter the log even if their answer comes too late. So do Redis' ops, which have no deadline."""
-    if call.queueing is None:
-        call.queueing = _queueing_of(call)
-    return call.queueing is not Queueing.PASSES
-
-
-def releases_lock(call: WriteCall, machine: Machine) -> bool:
-    """Clients of etcd release a lock by deleting its key, which has a lease. They do not retry that."""
-    op = unpack((ops := commands.decode(call.command)[1])[0])
-    if len(ops) > 1 or not isinstance(op, EtcdShrink):
-        return False
-    deletes = [each for each in tree.walk(op.root) if isinstance(each, tree.Delete)]
-    if len(deletes) != 1 or deletes[0].range_end:
-        return False
-    try:
-        _, _, _, [[_, rows, *_]] = machine.query(EtcdRead([tree.RANGE, deletes[0].key]))
-    except (KvError, Fatal):
-        return False  # Applying it will report that.
-    return any(KeyValue(*row).lease for row in rows)
+def is_exempt(call: WriteCall, machine: Machine | None = None) -> bool:
+    """Renewals, releases, acknowledgements, decisions, Redis' ops and the node's own pass every queue, and
+    enter the log even if nobody waits for them. `machine` is the leader's, which alone knows all releases."""
+    if call.queueing is not None:
+        return call.queueing is Queueing.PASSES
+    ops = commands.decode(call.command)[1]
+    # The large commands of restores and mirrors wait too.
+    waits = any(op[0] in _CODES for op in ops) or (
+        len(call.command) > LARGE_BYTES and commands.grows(call.command)
+    )
+    if not waits or call.shard == META_SHARD or call.deadline == math.inf or _may_release(ops, machine):
+        return True
+    call.queueing = Queueing.PREPARE if ops[0][0] == PREPARE else Queueing.WAITS
+    return False
 
 
 def is_too_late(arrived_at: float, deadline: float, now: float, run_s: float = 0.0) -> bool:
@@ -76,31 +70,34 @@ def has_waited_too_long(call: WriteCall, now: float, run_s: float) -> bool:
     return is_too_late(call.queued_at, call.deadline, now, run_s)
 
 
-def is_unwanted(call: WriteCall, now: float) -> bool:
+def is_unwanted(call: WriteCall, now: float, machine: Machine | None = None) -> bool:
     """Whether the write must stay out of the log, because nobody waits for it. It could undo a later one."""
-    return (call.deadline <= now or call.is_abandoned) and may_queue(call)
+    return (call.deadline <= now or call.is_abandoned) and not is_exempt(call, machine)
 
 
-def unwanted() -> Overloaded:
-    return Overloaded("the write's timeout ended, or its caller left, before it was logged", retry_after=1)
+def drop(call: WriteCall) -> None:
+    if call.is_abandoned:
+        call.fail(Overloaded("the caller left while its write waited", retry_after=1))
+    elif call.queueing is Queueing.PREPARE:
+        call.expire()  # Its coordinator sends it again if the transaction has time left.
+    else:
+        call.fail(Overloaded("the timeout ended before the write could enter the log", retry_after=1))
 
 
 def overloaded(shard: int) -> Overloaded:
     return Overloaded(f"shard {shard} gets more writes than it can finish in time", retry_after=1)
 
 
-def _queueing_of(call: WriteCall) -> Queueing:
-    if call.shard == META_SHARD or call.deadline == math.inf:
-        return Queueing.PASSES
-    ops = commands.decode(call.command)[1]
-    # The large commands of restores and mirrors wait too.
-    if any(map(_is_queued, ops)) or (len(call.command) > LARGE_BYTES and commands.grows(call.command)):
-        return Queueing.PREPARE if ops[0][0] == PREPARE else Queueing.WAITS
-    return Queueing.PASSES
-
-
-def _is_queued(op: Packed) -> bool:
-    """A transaction that acknowledges a job passes, or else the job would be done again."""
-    if (txn := transaction_of(op)) is not None:
-        return all(each[0] != COMPLETE for each in txn.then)
-    return op[0] in _QUEUED_CODES
+def _may_release(ops: Sequence[Packed], machine: Machine | None) -> bool:
+    """Clients of etcd release a lock by deleting its key, and do not retry that. The key has a lease, or is
+    absent while its put is not applied yet."""
+    if len(ops) > 1 or not isinstance(op := unpack(ops[0]), EtcdShrink):
+        return False
+    deletes = [each for each in tree.walk(op.root) if isinstance(each, tree.Delete)]
+    if len(deletes) != 1 or deletes[0].range_end:
+        return False
+    if machine is not None:
+        with suppress(KvError, Fatal):  # Applying the op will report these.
+            _, _, _, [[_, rows, *_]] = machine.query(EtcdRead([tree.RANGE, deletes[0].key]))
+            return all(KeyValue(*row).lease for row in rows)
+    return True

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import Overloaded
 from kvstore.node.flow import rules
@@ -22,81 +22,78 @@ if TYPE_CHECKING:
 
 LASTS_S: Final = 1.0
 """Shedding ends this long after the last refusal."""
-WINDOW_S: Final = 0.25
-"""While it lasts, this is about how long a write takes."""
+LASTS_S_MAX: Final = 10.0
+"""It ends this long after the last write that was too late, because its own refusals prove no overload."""
+WAIT_S: Final = 0.25
+"""While it lasts, a request waits about this long."""
 
 
 @dataclass(slots=True)
 class _Overload:
+    late_at: float = 0.0
     until: float = 0.0
     timeout_s: float = 0.0
     """The longest timeout of a write that was too late. Requests with over twice as much are not shed,
     because one impatient caller must not get the others refused."""
+    fastest_s: float = math.inf
     window_bytes: float = 0.0
-    """A moving average of what succeeds in `WINDOW_S`."""
-    unread_bytes: float = 0.0
-    """Of the requests that were let in, and have yet to arrive. It decays too, since they may never do so."""
+    """A moving average of what succeeds in `WAIT_S` plus twice `fastest_s`, a write that did not wait."""
     open_bytes: int = 0
-    success_count: float = 0.0
-    """Averaged like `window_bytes`."""
+    unread_bytes: float = 0.0
+    """Of the requests that were let in and have yet to arrive. It fades, because some never arrive."""
 
 
 class LoadShedding:
     def __init__(self, now: Callable[[], float]) -> None:
-        self._now = now
-        self._swept_at = now()
+        self._now, self._swept_at = now, now()
         self.overloads: dict[ShardId, _Overload] = {}
 
     def note_refusal(self, call: WriteCall) -> None:
-        if call.requester is not None and not call.is_forwarded:
-            self._begin(call.shard, call.requester.deadline - call.requester.started_s)
-
-    def _begin(self, shard: ShardId, timeout_s: float) -> None:
-        overload = self.overloads.setdefault(shard, _Overload())
-        overload.until, overload.timeout_s = self._now() + LASTS_S, max(overload.timeout_s, timeout_s)
+        if (requester := call.requester) is not None and not (call.is_forwarded or requester.has_left):
+            self._begin(call.shard, call.deadline - requester.started_s)
 
     def refusal(
-        self, shard: ShardId, arrived_at: float, deadline: float, unread_bytes: int = 0
+        self, shard: ShardId, arrived_at: float, deadline: float, size: int = 0, wait_s_max: float = math.inf
     ) -> Overloaded | None:
-        """Ask this before the costly work for a request."""
-        overload, now = self.overloads.get(shard), self._now()
+        """Ask this before the costly work for a request. `size` is that of one which is still unread."""
+        load, now, timeout_s = self.overloads.get(shard), self._now(), deadline - arrived_at
         if rules.is_too_late(arrived_at, deadline, now):
-            self._begin(shard, deadline - arrived_at)
+            self._begin(shard, timeout_s)
             return rules.overloaded(shard)
-        if overload is None or deadline - arrived_at > 2 * overload.timeout_s:
+        if load is None or min(timeout_s, wait_s_max) > 2 * load.timeout_s:
             return None
-        has_room = overload.open_bytes + overload.unread_bytes <= max(overload.window_bytes, unread_bytes / 2)
         # Refusing what has waited long at this node makes the next requests wait less.
-        if has_room and now - arrived_at < WINDOW_S:
-            overload.unread_bytes += unread_bytes
+        if now - arrived_at < WAIT_S and load.open_bytes + load.unread_bytes <= max(
+            load.window_bytes, size / 2
+        ):
+            load.unread_bytes += size
             return None
-        # If each write takes longer than `WINDOW_S`, they go one at a time. That shows no overload.
-        if overload.success_count > 2:
-            overload.until = now + LASTS_S
+        load.until = min(now + LASTS_S, load.late_at + LASTS_S_MAX)
         return rules.overloaded(shard)
 
     def count(self, call: WriteCall) -> None:
         """Call this for each write of this node while there are `overloads`."""
-        overload, size = self.overloads.get(call.shard), len(call.command)
-        if overload is not None and call.done is not None and rules.may_queue(call):
-            overload.unread_bytes = max(0.0, overload.unread_bytes - size)
-            overload.open_bytes += size
-            call.done = partial(_on_answer, overload, size, call.done)
+        load, size = self.overloads.get(call.shard), len(call.command)
+        if load is not None and call.done is not None and not rules.is_exempt(call):
+            load.unread_bytes = max(0.0, load.unread_bytes - size)
+            load.open_bytes += size
+            call.done = partial(self._on_answer, load, size, self._now(), call.done)
 
     def sweep(self, now: float) -> None:
-        swept_at, self._swept_at = self._swept_at, now
-        for shard, overload in list(self.overloads.items()):
-            kept = math.exp((swept_at - now) / WINDOW_S)
-            overload.window_bytes *= kept
-            overload.unread_bytes *= kept
-            overload.success_count *= kept
-            if now >= overload.until:
+        passed_s, self._swept_at = now - self._swept_at, now
+        for shard, load in list(self.overloads.items()):
+            load.window_bytes *= math.exp(-passed_s / (WAIT_S + 2 * load.fastest_s))
+            load.unread_bytes *= math.exp(-passed_s / WAIT_S)
+            if now >= load.until:
                 del self.overloads[shard]
 
+    def _begin(self, shard: ShardId, timeout_s: float) -> None:
+        load, now = self.overloads.setdefault(shard, _Overload()), self._now()
+        load.late_at, load.until, load.timeout_s = now, now + LASTS_S, max(load.timeout_s, timeout_s)
 
-def _on_answer(load: _Overload, size: int, done: Done, answer: object, error: BaseException | None) -> None:
-    load.open_bytes -= size
-    if answer is not None:
-        load.window_bytes += size
-        load.success_count += 1
-    done(answer, error)
+    def _on_answer(self, load: _Overload, size: int, sent_at: float, done: Done, *outcome: Any) -> None:
+        load.open_bytes -= size
+        if outcome[0] is not None:
+            load.window_bytes += size
+            load.fastest_s = min(load.fastest_s, self._now() - sent_at)
+        done(*outcome)

@@ -35,8 +35,8 @@ class WriteQueue:
         self.window_bytes = math.inf
         """A moving average of what is applied in `WORK_S`. Infinite until applying has fallen behind."""
         self.passed_bytes = 0
-        """Of the writes that have passed the queue. As many bytes may leave it, or those writes could keep
-        the log full for ever."""
+        """The size of the exempt writes that have passed. Queued writes of that size may enter a full log
+        too, or exempt writes could keep them waiting for ever."""
         self.run_s = 0.0
         """How long a recent write took from leaving the queue to its answer."""
         self._timed: tuple[WriteCall, float] | None = None
@@ -84,12 +84,12 @@ class WriteQueues:
         self.of: dict[Replica, WriteQueue] = {}
         self.on_refusal: Callable[[WriteCall], None] = lambda call: None
 
-    def holds(self, replica: Replica, call: WriteCall) -> bool:
+    def takes(self, replica: Replica, call: WriteCall) -> bool:
         """Whether the write must not enter the log now. It then has failed, or will be proposed again."""
         queue, limits, size = self._queue_of(replica), replica.limits, len(call.command)
         if not queue.waiting and queue.log_bytes <= self._log_bytes_max(queue):
             return False
-        if not rules.may_queue(call) or rules.releases_lock(call, replica.machine):
+        if rules.is_exempt(call, replica.machine):
             queue.passed_bytes += size if queue.waiting else 0
             return False
         call.queued_at = self._host.runtime.now()
@@ -130,7 +130,7 @@ class WriteQueues:
         for replica, queue in list(self.of.items()):
             self._advance(queue)
             for call in queue.take_late(now):
-                self._refuse(call, rules.unwanted() if call.is_abandoned else rules.overloaded(call.shard))
+                self._refuse(call, rules.overloaded(call.shard))
             if not (queue.waiting or (replica.lag.delay_s and self._leads(replica))):
                 del self.of[replica]
 

@@ -8,6 +8,7 @@ from kvstore.core.placement import ShardMap
 from kvstore.node.replication.calls import Requester
 from kvstore.store import commands
 from kvstore.store.kv.ops import lease_of
+from kvstore.store.queues.ops import Complete
 from kvstore.store.results import foreign_result
 from kvstore.store.txn.ops import Compare, Get, Parts, TxnResult
 from kvstore.types import ShardId
@@ -46,6 +47,12 @@ class TxnPlan:
     @property
     def shards(self) -> list[ShardId]:
         return sorted(self.parts)
+
+    @property
+    def is_exempt(self) -> bool:
+        """Whether it passes the write queues, because it only reads or acknowledges a job."""
+        ops = (op for part in self.parts.values() for op in part.branches[True])
+        return self.is_pure or any(isinstance(op, Complete) for op in ops)
 
     def add_compare(self, shard: ShardId, compare: Compare) -> None:
         self.parts[shard].compares.append(compare)

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, NotRequired, TypedDict
 
 from kvstore import units
-from kvstore.base.encoding.bodies import bytes_of
+from kvstore.base.encoding.bodies import BatchGet, bytes_of
 from kvstore.base.encoding.txn_bodies import EXPECTED, Txn, TxnAck, TxnEnqueue, TxnOp, tests_of
 from kvstore.ports.http.answers import send_results
 from kvstore.ports.http.batch import key_op_of, keys_of
@@ -45,9 +45,11 @@ async def txn(exchange: Exchange) -> None:
     service = exchange.service
     service.backend.guard.check_bytes("the body", "txn_bytes_max", len(exchange.request.body))
     body = exchange.body(Txn, EXPECTED)
-    key_ops = (op for op in (*body.then, *body.otherwise) if not isinstance(op, TxnAck | TxnEnqueue))
+    key_ops = (
+        op for op in (*body.then, *body.otherwise) if not isinstance(op, BatchGet | TxnAck | TxnEnqueue)
+    )
     if not any(isinstance(op, TxnAck) for op in body.then):
-        service.backend.shed(exchange, partial(keys_of, key_ops, "an operation"))
+        service.backend.shed(exchange, partial(keys_of, key_ops, "an operation"), is_atomic=True)
     compares = [
         Compare(key, FIELDS[field], OPERATORS[op], operand) for key, field, op, operand in tests_of(body)
     ]

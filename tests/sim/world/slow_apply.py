@@ -12,7 +12,7 @@ from tests.sim.world.cluster import Process
 
 SLICE_S = 0.04
 
-without_write_queues = patch.object(WriteQueues, "holds", lambda *_: False)
+without_write_queues = patch.object(WriteQueues, "takes", lambda *_: False)
 """For a test whose puts stand for writes that pass the queue, so that their whole backlog is in the log."""
 
 

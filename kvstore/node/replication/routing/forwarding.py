@@ -29,6 +29,7 @@ from kvstore.errors import (
     WrongRoute,
 )
 from kvstore.node.flow import rules
+from kvstore.node.flow.rules import Queueing
 from kvstore.node.flow.shedding import LoadShedding
 from kvstore.node.replication.calls import (
     Answer,
@@ -147,10 +148,13 @@ class Forwarder:
             due = doubt_at = min(due, now + wait_s + WAIT_SLACK_S)
         if type(call) is WriteCall:
             if rules.is_unwanted(call, now):
-                call.fail(rules.unwanted())
+                rules.drop(call)
                 return
             call.stage = Stage.PROPOSED
-            message = peer.ForwardWrite(number, call.shard, call.command, call.identified, timeout_ms)
+            is_exempt = call.queueing is Queueing.PASSES
+            message = peer.ForwardWrite(
+                number, call.shard, call.command, call.identified, timeout_ms, is_exempt
+            )
         elif type(call) is UnloggedCall:
             call.stage = Stage.PROPOSED
             if call.handler.is_deferred and call.is_write and call.wait_until is None:
@@ -339,8 +343,15 @@ class ForwardReceiver:
         done = partial(self._on_written, node, write.id, deadline)
         call = WriteCall(write.shard, deadline, done, command=write.command, identified=write.identified)
         call.is_direct = call.is_forwarded = True
+        if write.is_exempt:
+            call.queueing = Queueing.PASSES
         self._unanswered[node, write.id] = call
         self._accept(call)
+
+    def sweep(self, now: float) -> None:
+        """A write that its sender will send to another leader is never answered here."""
+        if self._unanswered:
+            self._unanswered = {key: call for key, call in self._unanswered.items() if now < call.deadline}
 
     def _on_withdraw(self, node: NodeId, message: peer.WithdrawWrite) -> None:
         if (call := self._unanswered.get((node, message.id))) is not None:

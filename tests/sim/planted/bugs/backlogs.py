@@ -73,7 +73,7 @@ def renewals_not_announced() -> Iterator[None]:
     sign="too few finish in time",
 )
 def no_write_waits() -> Iterator[None]:
-    with patch.object(WriteQueues, "holds", lambda *_: False):
+    with patch.object(WriteQueues, "takes", lambda *_: False):
         yield
 
 

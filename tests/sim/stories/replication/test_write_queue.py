@@ -18,7 +18,6 @@ from kvstore.store import commands
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdLargeShrink
 from kvstore.store.kv.ops import Touch
-from kvstore.store.queues.ops import COMPLETE
 from kvstore.store.txn.ops import Decide, Txn
 from kvstore.types import META_SHARD
 from tests.sim.stages.bank import OPENING, Bank
@@ -426,13 +425,12 @@ PUT, DELETE = commands.put(b"k", b"v"), commands.delete(b"k")
         (DELETE, True),
         (Txn([], [PUT], []), True),
         (EtcdLargeShrink(tree.Delete(b"k", b"l")), True),
-        (Txn([], [PUT, [COMPLETE]], []), False),
         (Touch(b"k", 1000), False),
         (Decide(b"t" * 16, commit=True, branch=True), False),
     ],
 )
 def test_which_writes_wait(op, waits):
     write = partial(WriteCall, done=None, command=commands.encode(None, [op]))
-    assert rules.may_queue(write(SHARD, 5.0)) == waits
-    assert not rules.may_queue(write(META_SHARD, 5.0))
-    assert not rules.may_queue(write(SHARD, math.inf))
+    assert rules.is_exempt(write(SHARD, 5.0)) != waits
+    assert rules.is_exempt(write(META_SHARD, 5.0))
+    assert rules.is_exempt(write(SHARD, math.inf))

@@ -1,12 +1,10 @@
-"""Reproductions from the review of issue 125. They use nothing that the code before the change lacks."""
+"""What must not be refused, dropped or kept, during a backlog and after it."""
 
-import gc
 import json
 from collections import Counter
 
 import pytest
 
-from kvstore.node.replication.calls import WriteCall
 from kvstore.ports.etcd.api.messages import pb
 from tests.sim.stages.bank import Bank, put
 from tests.sim.stages.etcd_ports import Stage
@@ -14,6 +12,8 @@ from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.stages.secured import JSON
 from tests.sim.world import slow_apply
 from tests.support.etcd_calls import LocalCall, result_of
+
+pytestmark = pytest.mark.slow
 
 VALUE = bytes(1000)
 TXN = json.dumps({"then": [put("t", "1")]}).encode()
@@ -196,6 +196,4 @@ def test_no_forwarded_write_is_kept_after_a_split():
     script.run(8.0)
     slow_apply.recover(script.process(N1))
     script.run(60.0)
-    gc.collect()
-    kept = [each for each in gc.get_objects() if type(each) is WriteCall and each.is_forwarded and each.done]
-    assert len(kept) == 0
+    assert not script.process(N1).node.router._receiver._unanswered
