@@ -74,6 +74,8 @@ def test_a_renewal_wins_that_waits_at_the_leader():
 
 def test_so_does_one_that_waits_at_a_follower():
     check_a_renewal_in_time_wins(started(), N2, N2)
+    with slow_apply.without_write_queues:  # Their waiting puts hold expiry back too.
+        check_a_renewal_in_time_wins(started(), N2, N2)
 
 
 @pytest.mark.slow

@@ -321,9 +321,9 @@ def check_that_a_caller_who_leaves_writes_nothing(name, via):
     assert script.replica(N1).machine.revision == 1 + len(puts), "the write of a caller that left was applied"
 
 
-@pytest.mark.parametrize("via", [N1, N2], ids=["at the leader", "forwarded"])
-def test_the_put_of_a_caller_that_has_left_stays_out_of_the_log(via):
-    check_that_a_caller_who_leaves_writes_nothing("put", via)
+def test_the_put_of_a_caller_that_has_left_stays_out_of_the_log():
+    for via in (N1, N2):
+        check_that_a_caller_who_leaves_writes_nothing("put", via)
 
 
 @pytest.mark.slow
@@ -333,8 +333,12 @@ def test_so_does_every_other_write(name, via):
     check_that_a_caller_who_leaves_writes_nothing(name, via)
 
 
-@pytest.mark.parametrize("via", [N1, N2], ids=["at the leader", "forwarded"])
-def test_a_later_step_of_a_batch_is_not_logged_after_the_deadline(via):
+def test_a_later_step_of_a_batch_is_not_logged_after_the_deadline():
+    for via in (N1, N2):
+        check_a_late_step_of_a_batch(via)
+
+
+def check_a_late_step_of_a_batch(via):
     script, run_levels = started(), batches._Run.run_levels
 
     def pause_before_the_last_level(run):
@@ -370,8 +374,12 @@ def statuses_in(sent):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ops", [[LARGE_PUT], [LARGE_PUT, {"op": "get", "key": "b"}]], ids=["puts", "mixed"])
-def test_a_follower_refuses_most_batches_unbuilt_and_the_shard_stays_busy(ops):
+def test_a_follower_refuses_most_batches_unbuilt_and_the_shard_stays_busy():
+    for ops in ([LARGE_PUT], [LARGE_PUT, {"op": "get", "key": "b"}]):
+        check_five_times_the_batches(ops)
+
+
+def check_five_times_the_batches(ops):
     script, crowd, per_s = started(), [], CAPACITY // 3
     for _ in range(5 * 5 * per_s):
         crowd += send_batches(script, 1, ops)
