@@ -44,3 +44,9 @@ def test_a_transaction_that_a_write_queue_refuses_succeeds_when_retried(seed):
 @pytest.mark.always
 def test_a_small_budget_for_the_kept_log_makes_no_snapshot_begin_again():
     assert not run_seed(11000014, kind=Sick).failures
+
+
+@pytest.mark.slow
+@pytest.mark.always
+def test_a_transaction_that_a_slow_disk_has_held_up_reports_no_conflict():
+    assert not run_seed(18100021, kind=Sick).failures

@@ -15,6 +15,7 @@ from kvstore.errors import (
     OutcomeUnknown,
     Overloaded,
     TxnConflict,
+    Unavailable,
 )
 from kvstore.node.txn.coordinator import (
     FINISH_EVERY_S,
@@ -287,3 +288,8 @@ def test_a_new_request_that_is_turned_away_is_looked_up_once_in_one_shard_and_co
 def test_no_conflict_is_reported_until_a_shard_has_ruled_out_an_earlier_try(desk: Desk, answer: Any) -> None:
     desk.shards.script = turning_away(lambda shard: answer)
     assert isinstance(desk.run(X, Y, who=TestIdentified.WHO).error, OutcomeUnknown)
+
+
+def test_a_transaction_that_has_met_no_lock_until_its_deadline_reports_no_conflict(desk: Desk) -> None:
+    desk.shards.script = lambda shard, op: [REFUSED] if shard == Y and op[0] == PREPARE else None
+    assert type(desk.run(X, Y).error) is Unavailable
