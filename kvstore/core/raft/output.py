@@ -101,15 +101,18 @@ def _hard_state_to_write(core: Core, has_log_writes: bool) -> HardState | None:
         core.commit - written.commit >= core.settings.commit_write_entries
         or written.commit < core.log.evicted_index
     )
-    if is_same and not is_commit_due and not _has_unwritten_change(core):
+    if (
+        is_same
+        and not is_commit_due
+        and not (core.log.unapplied_configurations and _has_unwritten_change(core))
+    ):
         return None
     core.written = HardState(core.term, core.vote, core.commit)
     return core.written
 
 
 def _has_unwritten_change(core: Core) -> bool:
-    changes = core.log.unapplied_configurations
-    return bool(changes) and any(core.written.commit < index <= core.commit for index in changes)
+    return any(core.written.commit < index <= core.commit for index in core.log.unapplied_configurations)
 
 
 def _committed_upto(core: Core) -> LogIndex:
@@ -128,8 +131,7 @@ def _committed_upto(core: Core) -> LogIndex:
 
 
 def _take_committed(core: Core) -> tuple[Entry, ...]:
-    upto = _committed_upto(core)
-    if upto <= core.emitted:
+    if core.commit <= core.emitted or (upto := _committed_upto(core)) <= core.emitted:
         return ()
     committed, _ = core.loads.read(core.log, core.me, core.emitted, upto, core.settings.committed_bytes_max)
     if committed:

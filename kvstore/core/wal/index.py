@@ -228,17 +228,17 @@ class Index:
         return found
 
     def note(self, record: Record, number: int, payload_bytes: int, place: BatchLocation) -> None:
-        if isinstance(record, ClockRecord):
+        if not isinstance(record, NodeRecord):
+            replica = self.replica((record.shard, record.incarnation))
+            replica.number = number
+            _note(replica, record, payload_bytes, place)
+        elif isinstance(record, ClockRecord):
             for shard, clock in record.clocks:
                 self.clocks[shard] = max(clock, self.clocks.get(shard, 0))
         elif isinstance(record, MarksRecord):
             self.marks = record
         elif isinstance(record, ClockPairs):
             self.clock_pairs.update((pair.shard, pair) for pair in record.pairs)
-        elif not isinstance(record, Inventory):
-            replica = self.replica((record.shard, record.incarnation))
-            replica.number = number
-            _note(replica, record, payload_bytes, place)
 
     def inventory(self, oldest_segment: int) -> Inventory:
         lines = (
