@@ -244,6 +244,11 @@ GROUPS = {
             "node.flow.rules:PREPARE_WAIT_S_MAX",
             OVERLOADED,
         ),
+        (
+            "[load shedding](../operations/troubleshoot.md#overload) after the last write that was too late",
+            "node.flow.shedding:LASTS_S_MAX",
+            "it ends",
+        ),
         ("writes that wait for a sync of their shard's log", "limits.shard_queue_ops_max", OVERLOADED),
         ("their size", "limits.shard_queue_bytes_max", OVERLOADED),
         ("the log entry of one write", "node.settings_of:ENTRY_BYTES_MAX", TOO_LARGE),

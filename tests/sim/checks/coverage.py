@@ -46,7 +46,6 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.base.http.known_heads",
         "kvstore.base.http.parser",
         "kvstore.base.http.reader",
-        "kvstore.base.http.refusals",
         "kvstore.base.http.server",
         "kvstore.base.http.stream",
         "kvstore.base.http.upgrade",
@@ -60,6 +59,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.base.tcp.stages",
     ),
     "tests.support.etcd_calls (the socket, gRPC and HTTP of the etcd port)": (
+        "kvstore.ports.etcd.api.parsing",
         "kvstore.ports.etcd.transport.frame_meter",
         "kvstore.ports.etcd.transport.frame_reader",
         "kvstore.ports.etcd.transport.frames",

@@ -260,14 +260,14 @@ def test_full_shard_is_reported_and_lets_the_others_go(node: ApiNode) -> None:
     assert is_clean(node)
 
 
-def test_unknown_clock_costs_one_more_try(node: ApiNode) -> None:
+def test_an_unknown_clock_is_no_conflict(node: ApiNode) -> None:
     node.router.clock_ms = 10_000_000
     keys = spread(node, 2)
     for key in keys:
         node.put(key)
     node.router.knows_clocks = False
     reply = txn(node, [], [put(key, "x") for key in keys], KV_Timeout="200ms")
-    assert reply.status in (200, 409)
+    node.problem(reply, 503, "unavailable")
     node.router.knows_clocks = True
     assert txn(node, [], [put(key, "x") for key in keys]).status == 200
 
