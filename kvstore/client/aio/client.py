@@ -7,7 +7,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from itertools import chain
 from typing import TYPE_CHECKING, TypeVar
 
 from kvstore.client.aio import coordination, txn
@@ -133,8 +132,14 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
         deadline = asyncio.get_running_loop().time() + timeout_s
         await self._driver.drive(prepare(self._driver.core, timeout_s, event()))
         plans = send(self._driver.core, batch.operations, deadline, event())
-        spawned = await asyncio.gather(*map(self._driver.share, plans))
-        await asyncio.gather(*chain.from_iterable(spawned))
+        spawned: list[asyncio.Task[None]] = []
+        try:
+            await asyncio.gather(*(self._driver.share(plan, on_spawn=spawned.append) for plan in plans))
+            await asyncio.gather(*spawned)
+        except asyncio.CancelledError:
+            for retry in spawned:  # It could undo a later write of the caller.
+                retry.cancel()
+            raise
 
     def txn(self, *, timeout: Duration | None = None) -> Transaction:
         """Start an optimistic transaction, which commits when its block ends without an exception.

@@ -190,13 +190,15 @@ class Driver(BaseDriver):
             await self.drive(plan)
 
     async def share(
-        self, plan: SharedPlan, perform: Callable[[Send | Sleep], Awaitable[Event]] | None = None
-    ) -> list[asyncio.Task[None]]:
-        """Run a plan that sends several calls in one request. Returns the tasks of the plans that it spawned,
-        for example to retry one of the calls."""
+        self,
+        plan: SharedPlan,
+        perform: Callable[[Send | Sleep], Awaitable[Event]] | None = None,
+        on_spawn: Callable[[asyncio.Task[None]], None] = lambda task: None,
+    ) -> None:
+        """Run a plan that sends several calls in one request. `on_spawn` gets the task of each plan that it
+        spawns, for example to retry one of the calls."""
         self.check_loop()
         began_in = self._process
-        begun: list[asyncio.Task[None]] = []
         stream: Stream | None = None
         happened: Event | None = None
         try:
@@ -212,11 +214,11 @@ class Driver(BaseDriver):
                         assert stream is not None, "nothing was opened"
                         happened = event(await stream.receive(effect.timeout_s))
                     case Spawn():
-                        begun.append(self.in_task(self.drive(effect.plan, effect.effect)))
+                        on_spawn(self.in_task(self.drive(effect.plan, effect.effect)))
                         happened = event()
                 forks.check_call(began_in)
         except StopIteration:
-            return begun
+            return
         finally:
             plan.close()
             if stream is not None:

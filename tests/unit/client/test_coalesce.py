@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -248,6 +249,25 @@ def test_a_read_says_the_same_alone_and_with_others(kind: str, cluster: LiveClus
         assert (alone, alone.content_type) == (shared, shared.content_type)
 
 
+async def test_a_cancelled_batch_is_not_retried(cluster: LiveCluster) -> None:
+    cluster.before = lambda seen: problem(429, "overloaded") if seen.target == "/v1/batch" else None
+
+    def retries() -> list[asyncio.Task[Any]]:
+        return [task for task in asyncio.all_tasks() if task.get_name() == "kvstore-background"]
+
+    async def write(client: AsyncClient) -> None:
+        async with client.batch() as batch:
+            batch.put("one", "old")
+
+    async with AsyncClient(*cluster.endpoints, timeout=60.0) as client:
+        writing = asyncio.create_task(write(client))
+        while not (begun := retries()):
+            await asyncio.sleep(0)
+        writing.cancel()
+        await asyncio.wait([writing, *begun])
+        assert all(task.cancelled() for task in begun)
+
+
 async def test_cancelled_call_takes_none_with_it(cluster: LiveCluster) -> None:
     is_cancelled = threading.Event()
     cluster.before = lambda seen: (
@@ -312,7 +332,11 @@ class Outcome:
 
 
 def two_puts() -> tuple[Script, list[Outcome]]:
-    group, outcomes, core = Group(0.0), [Outcome(), Outcome()], known_core()
+    return puts(2)
+
+
+def puts(count: int) -> tuple[Script, list[Outcome]]:
+    group, outcomes, core = Group(0.0), [Outcome() for _ in range(count)], known_core()
     for number, outcome in enumerate(outcomes):
         group.add(op.put(f"{{a}}{number}", "v"), 0, 5.0, outcome)
     [part] = group.parts()
@@ -353,6 +377,41 @@ def test_a_call_whose_caller_has_gone_is_not_sent() -> None:
     for waiter in waiters[1:]:
         waiter.set_exception(asyncio.CancelledError())
     assert [list(part.calls) for part in group.parts()] == [waiters[:1]]
+
+
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize(("status", "code"), [(429, "overloaded"), (504, "outcome-unknown")])
+def test_a_request_whose_callers_have_all_gone_is_not_sent_again(count: int, status: int, code: str) -> None:
+    script, outcomes = puts(count)
+    for outcome in outcomes:
+        outcome.set_exception(asyncio.CancelledError())
+    script.problem(status, code)
+    while script.is_sleeping:
+        script.wake()
+    assert script.is_over
+
+
+def test_a_refused_batch_is_sent_again_without_the_call_whose_caller_has_gone() -> None:
+    script, (first, gone, last) = puts(3)
+    sequence = script.header["KV-Sequence"]
+    script.problem(429, "overloaded")
+    gone.set_exception(asyncio.CancelledError())
+    while script.is_sleeping:
+        script.wake()
+    assert re.findall(rb"{a}\d", script.send.request.body) == [b"{a}0", b"{a}2"]
+    assert script.header["KV-Sequence"] != sequence
+    written = ({"status": 201, "revision": revision, "version": 1, "created": True} for revision in (5, 6))
+    script.reply(200, results(*written))
+    assert (first.value.revision, last.value.revision) == (5, 6)
+
+
+def test_a_batch_that_may_have_been_applied_stays_as_it_is_for_the_callers_that_wait() -> None:
+    script, (_, gone) = puts(2)
+    sequence, body = script.header["KV-Sequence"], script.send.request.body
+    gone.set_exception(asyncio.CancelledError())
+    script.problem(504, "outcome-unknown")
+    script.wake()
+    assert (script.header["KV-Sequence"], script.send.request.body) == (sequence, body)
 
 
 def results(*each: dict[str, Any]) -> dict[str, Any]:

@@ -460,6 +460,15 @@ def test_an_overloaded_shard_is_left_alone_as_long_as_it_asks() -> None:
         exhaust(script, lambda: script.problem(429, "overloaded", headers={"retry_after": "1"}))
 
 
+def test_a_refused_write_may_wait_longer_and_longer_in_the_queue() -> None:
+    script, timeouts = put(timeout_s=60.0), []
+    for _ in range(3):
+        timeouts.append(script.header["KV-Timeout"])
+        script.problem(429, "overloaded", headers={"retry_after": "1"})
+        script.wake()
+    assert timeouts == ["900ms", "3600ms", "14400ms"]
+
+
 @pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.floats(0, 1, exclude_max=True), min_size=1, max_size=12))
