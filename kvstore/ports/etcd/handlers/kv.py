@@ -26,6 +26,8 @@ from kvstore.store.ops import Packed
 
 handlers = Handlers()
 
+COSTLY_WRITES: Final = 8
+"""Building a Txn with this many writes costs much more than refusing it, so load shedding comes first."""
 ROWS_PER_STEP: Final = 1000
 BYTES_PER_STEP: Final = 1 << 21
 CHUNK_BYTES: Final = 1 << 20
@@ -122,9 +124,11 @@ async def txn(call: EtcdCall, request: Message) -> Message:
     op_count = max(len(request.compare), len(request.success), len(request.failure))
     if op_count > call.service.backend.config.etcd.txn_ops_max:
         raise checks.too_many_ops()
+    ops = (*request.success, *request.failure)
+    if len(ops) >= COSTLY_WRITES and sum(not op.HasField("request_range") for op in ops) >= COSTLY_WRITES:
+        await call.port.take_turn(call)
     with _reading(call) as reading:
         root = _txn(request, [0])
-        ops = (*request.success, *request.failure)
         is_serializable = bool(ops) and all(op.request_range.serializable for op in ops)
         return await _run(call, root, reading, is_serializable=is_serializable)
 

@@ -6,6 +6,8 @@ from collections import Counter
 import pytest
 
 from kvstore.ports.etcd.api.messages import pb
+from kvstore.ports.etcd.api.status import RESOURCE_EXHAUSTED
+from kvstore.ports.etcd.handlers import kv
 from tests.sim.stages.bank import Bank, put
 from tests.sim.stages.etcd_ports import Stage
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -119,6 +121,22 @@ def test_the_release_of_an_etcd_mutex_is_applied_although_its_caller_gives_up(vi
     release.cancel()
     stage.run(3.0)
     assert not stage.call(via, "Range", key=b"mutex/1").kvs, "the mutex is still held"
+
+
+def test_an_overloaded_etcd_port_refuses_costly_transactions_before_it_builds_them(monkeypatch):
+    stage, built, build = Stage(), [], kv._txn
+    monkeypatch.setattr(kv, "_txn", lambda *given: built.append(1) or build(*given))
+    slow_apply.slow_down(stage.process(N1), 100_000)
+    puts = [{"request_put": {"key": b"%d" % number, "value": bytes(100)}} for number in range(20)]
+    calls = []
+    for _ in range(1000):  # Four times what the leader applies.
+        calls.append(LocalCall(stage.ports[N2], "Txn", pb.TxnRequest(success=puts), timeout_s=1.0))
+        stage.run(0.005)
+    stage.run(2.0)
+    stored_count = sum(call.failure is None for call in calls)
+    assert {call.failure.code for call in calls if call.failure} == {RESOURCE_EXHAUSTED}
+    assert stored_count > 150
+    assert len(built) < 2 * stored_count
 
 
 def test_a_transaction_with_much_time_survives_a_pause_of_one_leader():
