@@ -302,7 +302,9 @@ class NoHarm:
         if self.before_copy and shard in (holder, *self._cluster.shard_map.children_of(holder)):
             self.before_copy()
 
-    def _on_propose(self, leader: Replica, call: Call) -> None:
+    def _on_propose(self, leader: Replica, call: Call, has_waited: bool = False) -> None:
+        if has_waited:
+            return  # It was seen on its way into the write queue.
         codes = [op[0] for op in commands.decode(call.command)[1]]
         self.proposed.update(codes)
         if CONVERSIONS.isdisjoint(codes):
