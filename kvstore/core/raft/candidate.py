@@ -39,6 +39,13 @@ def may_campaign(core: Core) -> bool:
     return not flights or core.ticks - flights[0].tick <= core.settings.election_ticks_max
 
 
+def wins_once_synced(core: Core) -> bool:
+    """Whether a lone voter waits for the sync of its own vote. On a slow disk, each new election would
+    discard that vote, and none would end."""
+    configuration = core.configuration
+    return core.role is Role.CANDIDATE and {*configuration.voters, *configuration.outgoing} == {core.me}
+
+
 def campaign(core: Core, *, is_transfer: bool) -> None:
     """Start an election; the caller has checked `may_campaign`."""
     if is_transfer:

@@ -60,6 +60,17 @@ def test_own_vote_counts_only_once_it_is_synced() -> None:
     assert core.role is Role.LEADER
 
 
+def test_a_lone_voter_is_elected_although_its_sync_outlasts_the_election_timeout() -> None:
+    core = make_core(1, configuration=voters(1))
+    core.elapsed = core.election_timeout
+    core.tick()
+    ready = core.take_ready()
+    core.elapsed = core.election_timeout
+    core.tick()
+    core.persisted(ready.number)
+    assert (core.role, core.term) == (Role.LEADER, 2)
+
+
 def test_sync_of_an_older_vote_does_not_count_for_a_newer_term() -> None:
     core = make_core(1)
     campaign(core)
