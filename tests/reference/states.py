@@ -10,6 +10,7 @@ When the state ends, everything works again without a restart."""
 NOTES = (
     "*unavailable* includes timeouts, after which a write may have happened. Python's calls retry it and "
     "*overloaded* until their timeout, and raise the other errors at once.",
+    "Renewals, releases and acknowledgements pass the write queue. Only a log that is full refuses them.",
     "*waits* goes on by itself. *on_outage* follows that option. *loads* returns the value, unstored.",
     "Without a majority, etcd's watches and Redis' blocking commands wait. A standby refuses `WAIT`.",
     "A site that was switched away from still answers administrators, but no flags by HTTP. Writes that read "

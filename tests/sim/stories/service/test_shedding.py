@@ -83,6 +83,13 @@ def backlog(script, key, seconds, shard=None, via=N1):
     return puts
 
 
+def test_a_burst_of_large_values_that_a_fast_leader_stores_in_time_is_not_refused():
+    script = started()
+    puts = [script.send(N1, "PUT", "/v1/kv/bulk", bytes(100_000), {"KV-Timeout": "1s"}) for _ in range(200)]
+    script.run(2.0)
+    assert outcomes(puts) == {200: 200}
+
+
 def test_a_refused_prepare_gets_no_batch_refused_that_has_time():
     bank = Bank()
     script = bank.script
