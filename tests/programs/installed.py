@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
+from importlib import metadata
 from pathlib import Path
 
 from tests.bench.load import ETCD_VERSION
@@ -84,13 +85,14 @@ def kubernetes():
     return place / "env/bin"
 
 
-def redis_py(version):
-    """The unpacked source package of redis-py, which has its tests."""
-    with _place(f"redis-py-{version}") as place:
-        if not (place / "tests").exists():
-            only_source = ["--no-deps", "--no-binary", "redis", f"redis=={version}"]
+def source_of(package):
+    """The unpacked source distribution of an installed Python package, which has its tests."""
+    version = metadata.version(package)
+    with _place(f"{package}-{version}-source") as place:
+        if not (place / "complete").exists():
+            only_source = ["--no-deps", "--no-binary", package, f"{package}=={version}"]
             _run(sys.executable, "-m", "pip", "download", "--quiet", *only_source, cwd=place)
-            _run("tar", "--strip-components=1", "-xf", f"redis-{version}.tar.gz", cwd=place)
+            _run_once(place, "tar", "--strip-components=1", "-xf", *place.glob("*.tar.gz"))
     return place
 
 
@@ -173,3 +175,4 @@ def _run(*command, **options):
 if __name__ == "__main__":
     recipes()
     member()
+    source_of("django")

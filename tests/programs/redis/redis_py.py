@@ -10,8 +10,6 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-import redis
-
 from tests.programs import installed
 from tests.programs.redis.servers import RedisNodes, real_redis
 
@@ -31,7 +29,7 @@ def main(server, directory, *options):
         command += ["-m", "not (onlycluster or redismod or replica)", *options]
         command += [f"tests/test_{name}.py" for name in FILES]
         variables = os.environ | {"PYTHONPATH": str(Path(__file__).parent), "SERVER": server}
-        return subprocess.call(command, cwd=installed.redis_py(redis.__version__), env=variables)
+        return subprocess.call(command, cwd=installed.source_of("redis"), env=variables)
 
 
 if __name__ == "__main__":

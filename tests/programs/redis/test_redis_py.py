@@ -5,7 +5,6 @@ import subprocess
 import sys
 
 import pytest
-import redis
 
 from chaos.targets.local import PROJECT
 from tests.integration.page_runs import private_network
@@ -17,7 +16,7 @@ pytestmark = [pytest.mark.programs, pytest.mark.timeout(1200)]
 @pytest.mark.parametrize("protocol", ["2", "3"])
 @pytest.mark.parametrize("against", ["nodes", "real-redis"])
 def test_the_tests_of_redis_py_pass(against, protocol, tmp_path):
-    installed.redis_py(redis.__version__)
+    installed.source_of("redis")
     with private_network() as within:
         if not within:
             pytest.skip("needs root, for a network in which no other Redis can be reached")
