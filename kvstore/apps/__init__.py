@@ -12,6 +12,7 @@ The packages:
     web              those limiters as middlewares, and in Flask, Django and FastAPI
     limits_storage   a backend for the `limits` library, flask-limiter and slowapi
     caches           caches in one process, in front of the store, and in the cluster
+    django           a cache backend and a session engine for Django
     flags            feature flags and experiments, and their values in tests
 
 Loggers are named explicitly, because programs configure them by these names.

@@ -1,0 +1,172 @@
+"""A backend for Django's `CACHES`, whose entries are ordinary keys of the store.
+
+    CACHES = {"default": {"BACKEND": "kvstore.apps.django.cache.KvCache", "LOCATION": "django/cache/"}}
+
+`LOCATION` is the prefix of the keys. The client is made by `Client.from_env(**OPTIONS)`.
+"""
+
+from __future__ import annotations
+
+import pickle  # noqa: TID251 - Django's callers may cache any object; a grant must guard the prefix
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from asgiref.sync import sync_to_async
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.exceptions import ImproperlyConfigured
+
+from kvstore.client import Client, op, when
+from kvstore.client.arguments import INT64_MAX, INT64_MIN
+from kvstore.errors import Conflict, InvalidArgument, NotANumber, TooLarge
+
+TTL_S_MIN: Final = 0.1
+TTL_S_MAX: Final = 3650 * 24 * 3600
+"""The default limits of the store. Django's callers know of none, so a timeout is moved into this range."""
+
+_clients: list[tuple[Mapping[str, Any], Client]] = []
+"""The clients of this process, with their options. Django makes a backend for each thread and each async
+request, and closes it after each request. So no backend owns a client, and `close` does nothing."""
+
+
+class KvCache(BaseCache):  # type: ignore[misc]
+    """The methods are those of `BaseCache`. Each raises the client's errors."""
+
+    def __init__(self, location: object, params: Mapping[str, Any]) -> None:
+        super().__init__(params)
+        if not isinstance(location, str) or not location.endswith("/") or "://" in location:
+            raise ImproperlyConfigured(
+                'KvCache: LOCATION must be a prefix of keys that ends in "/", like "django/cache/". '
+                "The addresses of the nodes belong in KVCTL_ENDPOINTS"
+            )
+        try:
+            self._kv = _client_with(params.get("OPTIONS", {})).namespace(location)
+        except (InvalidArgument, TypeError) as error:
+            raise ImproperlyConfigured(f"KvCache at {location}: {error}") from error
+
+    def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+        item = self._kv.get(self.make_and_validate_key(key, version))
+        return default if item is None else _decode(item.value)
+
+    def has_key(self, key: Any, version: int | None = None) -> bool:
+        return self._kv.get(self.make_and_validate_key(key, version)) is not None
+
+    def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
+        ttl_s = self.get_backend_timeout(timeout)
+        if ttl_s == 0:
+            self.delete(key, version)
+            return
+        try:
+            self._kv.put(self.make_and_validate_key(key, version), _encode(value), ttl=ttl_s)
+        except TooLarge:
+            self.delete(key, version)  # The old value is out of date, and no retry could replace it.
+            raise
+
+    def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        ttl_s = self.get_backend_timeout(timeout)
+        if ttl_s == 0:
+            return not self.has_key(key, version)
+        try:
+            self._kv.put(self.make_and_validate_key(key, version), _encode(value), ttl=ttl_s, if_absent=True)
+        except Conflict:
+            return False
+        return True
+
+    def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        stored = self.make_and_validate_key(key, version)
+        try:
+            done = self._kv.commit([when(stored).exists()], then=[op.incr(stored, delta)])
+        except NotANumber as error:
+            raise TypeError(f"the value of {key!r} is not an integer of 64 bits") from error
+        if not done:
+            raise ValueError(f"Key '{key}' not found")
+        return int(done.results[0].value)
+
+    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        ttl_s = self.get_backend_timeout(timeout)
+        if ttl_s == 0:
+            return self.delete(key, version)
+        return bool(self._kv.touch(self.make_and_validate_key(key, version), ttl_s))
+
+    def delete(self, key: Any, version: int | None = None) -> bool:
+        return bool(self._kv.delete(self.make_and_validate_key(key, version)))
+
+    def clear(self) -> None:
+        self._kv.delete_range("")
+
+    def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        with self._kv.batch() as batch:
+            gets = {key: batch.get(self.make_and_validate_key(key, version)) for key in keys}
+        return {key: _decode(item.value) for key, get in gets.items() if (item := get.result())}
+
+    def set_many(
+        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
+        ttl_s = self.get_backend_timeout(timeout)
+        if ttl_s == 0:
+            self.delete_many(data, version)
+            return []
+        with self._kv.batch(check=False) as batch:
+            puts = {
+                key: batch.put(self.make_and_validate_key(key, version), _encode(value), ttl=ttl_s)
+                for key, value in data.items()
+            }
+        self.delete_many((key for key, put in puts.items() if isinstance(put.error, TooLarge)), version)
+        batch.settle()
+        return []
+
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        with self._kv.batch() as batch:
+            for key in keys:
+                batch.delete(self.make_and_validate_key(key, version))
+
+    def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
+        """Return the time to live in seconds: 0 if the entry has expired already, None if it never does."""
+        seconds: float | None = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        if seconds is None:
+            return None
+        return 0 if seconds <= 0 else min(max(seconds, TTL_S_MIN), TTL_S_MAX)
+
+    # `BaseCache` runs the other methods in a thread too. But it builds these from `aget`, `aset` and
+    # `adelete`, which would lose concurrent increments, and take a request for each key.
+
+    async def ahas_key(self, key: Any, version: int | None = None) -> bool:
+        return await sync_to_async(self.has_key)(key, version)
+
+    async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        return await sync_to_async(self.incr)(key, delta, version)
+
+    async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        return await sync_to_async(self.get_many)(keys, version)
+
+    async def aset_many(
+        self,
+        data: Mapping[Any, Any],
+        timeout: Any = DEFAULT_TIMEOUT,  # noqa: ASYNC109 - Django's name for the time to live
+        version: int | None = None,
+    ) -> list[Any]:
+        return await sync_to_async(self.set_many)(data, timeout, version)
+
+    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        await sync_to_async(self.delete_many)(keys, version)
+
+
+def _client_with(options: Mapping[str, Any]) -> Client:
+    """If two threads add a client at once, both use the first one. The other never connects."""
+    if all(known != options for known, _ in _clients):
+        _clients.append((dict(options), Client.from_env(**options)))
+    return next(client for known, client in _clients if known == options)
+
+
+def _encode(value: Any) -> bytes:
+    """The store can add only to a decimal number. A subclass of `int`, like `bool`, must keep its type."""
+    if type(value) is int and INT64_MIN <= value <= INT64_MAX:
+        return b"%d" % value
+    return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+
+
+def _decode(stored: bytes) -> Any:
+    """Raises only UnpicklingError, so that callers can tell a bad value from a failed read."""
+    try:
+        return pickle.loads(stored) if stored.startswith(pickle.PROTO) else int(stored)
+    except Exception as error:
+        raise pickle.UnpicklingError(f"a cached value cannot be loaded: {error!r}") from error
