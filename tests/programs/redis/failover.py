@@ -23,8 +23,11 @@ from tests.support.pages import ROOT, blocks_of
 
 
 def settings_of(master, token, *addresses):
+    """If KVCTL_CA names a file, they are those for TLS."""
     blocks = blocks_of((ROOT / "docs/guides/redis.md").read_text())
     text = next(block.text for block in blocks if block.language == "python")
+    if ca := os.environ.get("KVCTL_CA"):
+        text = text.replace("{}  # With TLS: ", "").replace("ca.pem", ca)
     text = re.sub("NODES = .*", f"NODES = {[*map(split_address, addresses)]}", text)
     exec(text.replace("mycluster", master).replace("mytoken", token), settings := {})
     return settings

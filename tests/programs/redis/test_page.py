@@ -12,12 +12,14 @@ import pytest
 import redis
 from django.core.cache.backends.redis import RedisCache
 
-from chaos.targets.local import free_ports
+from chaos.targets.local import LocalCluster, free_ports
 from tests.integration.page_runs import Demo, environment, follow  # noqa: F401 - a fixture
-from tests.programs.redis import tasks
+from tests.programs.redis import failover, tasks
 from tests.programs.redis.servers import RedisNodes
 from tests.programs.running import WAIT_S, Program, eventually, output_of
+from tests.support.certificates import Certificates
 from tests.support.pages import ROOT, blocks_of
+from tests.support.processes import until
 from tests.support.real_redis import listening_redis
 from tests.support.redis_nodes import redis_cluster, url_of
 
@@ -54,6 +56,26 @@ def test_celery_runs_with_tls_and_the_grants_of_the_page(tmp_path):
         with tasks.celery_worker(url, tmp_path) as app:
             assert app.tasks["add"].delay(1, 2).get(WAIT_S) == 3
         demo.interrupt()
+
+
+def test_three_clients_find_the_master_with_the_settings_for_tls(tmp_path, monkeypatch):
+    files = Certificates(tmp_path / "tls").node("n1")
+    tls = {"client": {"certificate": files.certificate, "key": files.key}}
+    monkeypatch.setenv("KVCTL_CA", files.ca)
+    monkeypatch.setenv("C_FORCE_ROOT", "1")
+    with LocalCluster(tmp_path / "nodes", nodes=1, shards=2, settings={"tls": tls}, redis=True) as cluster:
+        cluster.start()
+        arguments = ["target", "", cluster.redis["n1"]]
+        settings = failover.settings_of(*arguments)
+        assert until(lambda: settings["redis"].set("key", 1), WAIT_S, ignoring=(redis.RedisError,))
+        python = [sys.executable, "-m", failover.__name__]
+        with Program([*python, "clients", *arguments], cwd=ROOT) as clients:
+            eventually(lambda: clients.lines(1)[0].startswith("django-redis"))
+        with (
+            Program([*python, "queue", *arguments], tmp_path / "celery.log", cwd=ROOT),
+            failover.celery_app(settings) as app,
+        ):
+            assert result_of(app.send_task("echo", [7], queue="queue")) == 7
 
 
 def block_in(language):
