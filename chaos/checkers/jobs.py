@@ -7,7 +7,7 @@
 | turn | the request's body | the answer's body, and `is_replayed` |
 | take_job | `{"ttl_s"}` | `None`, or `{"id", "value", "deliveries", "token"}` |
 | ack_job, release_job, keep_job | the token | whether the token held its item |
-| cancel_job | the value | whether its item was deleted |
+| cancel_job, cancel_unstarted | the value | whether its item was deleted |
 | jobs_left | `None` | the values in the queue, after all clients have ended |
 """
 
@@ -20,7 +20,8 @@ from msgspec.structs import replace
 
 from chaos.history import Operation
 
-KINDS = ("enqueue", "take_job", "ack_job", "release_job", "keep_job", "cancel_job", "jobs_left")
+CANCELS = ("cancel_job", "cancel_unstarted")
+KINDS = ("enqueue", "take_job", "ack_job", "release_job", "keep_job", *CANCELS, "jobs_left")
 TTL_SHARE = 0.85
 """The share of a TTL that must pass on the clients' clock, which may be slower than a shard's."""
 
@@ -56,7 +57,7 @@ class _Queue:
     def __init__(self, operations: list[Operation]) -> None:
         self.puts = {each.argument: each for each in operations if each.kind == "enqueue"}
         self.takes = [each for each in operations if each.kind == "take_job"]
-        self.cancels = [each for each in operations if each.kind == "cancel_job"]
+        self.cancels = [each for each in operations if each.kind in CANCELS]
         self.left = [each.result for each in operations if each.kind == "jobs_left" and each.outcome == "ok"]
         self.deliveries: dict[str, list[Operation]] = defaultdict(list)
         """By value, in the order of the store's count."""
@@ -77,6 +78,9 @@ class _Queue:
                 yield f"{value} was put once, and is several items"
             for earlier, later in pairwise(takes):
                 yield from self._overlaps(value, earlier, later, is_timed)
+        for cancel in self.cancels:
+            if cancel.kind == "cancel_unstarted" and cancel.result and cancel.argument in self.deliveries:
+                yield f"{cancel.argument} was cancelled as unstarted, and a worker got it"
         yield from self._out_of_order()
         for left in self.left[-1:]:
             yield from self._miscounted(Counter(left))
@@ -113,7 +117,7 @@ class _Queue:
             acks = [use for token in tokens for use in self.uses[token] if use.kind == "ack_job"]
             acks += (each for each in self.cancels if each.argument == value and each.result is not False)
             if (
-                any(ack.result and ack.kind == "cancel_job" for ack in acks)
+                any(ack.result and ack.kind in CANCELS for ack in acks)
                 and sum(ack.result is True for ack in acks) > 1
             ):
                 yield f"{value} was cancelled, and also ended in another way"

@@ -16,6 +16,8 @@ TTL_S = 3.0
 NAMES = ("jobs-0", "jobs-1", "jobs-2")
 LOST = frozenset({"item-lost"})
 TURN_SHARE = 0.1
+RECALL_SHARE = 0.2
+"""The share of puts whose producer cancels the item, unless a worker is quicker."""
 PUT_SHARE = 0.35
 """Below the share of acknowledged takes, so that what is left at the end fits into one page."""
 
@@ -33,7 +35,10 @@ class Jobs(Workload):
         if caller.rng.random() < PUT_SHARE:
             value = self.keys.value()
             target = f"/v1/queues/{name}/items"
-            await caller.call("enqueue", name, value, "POST", target, _id, body=value.encode())
+            put = await caller.call("enqueue", name, value, "POST", target, _id, body=value.encode())
+            if put.result is not None and caller.rng.random() < RECALL_SHARE:
+                target = f"/v1/queues/{name}/cancel?id={put.result}&if_unstarted=1"
+                await caller.call("cancel_unstarted", name, value, "POST", target, _is_cancelled)
             return
         target = f"/v1/queues/{name}/take?ttl={TTL_S}&wait={caller.rng.choice((0, 0, 0.3))}"
         taken = await caller.call("take_job", name, {"ttl_s": TTL_S}, "POST", target, _job, conflicts=LOST)

@@ -118,6 +118,13 @@ LONG_OUTAGE_OPS: dict[str, commands.Op] = {
     "long-outage": LongOutage(3_000),
     "long-outage-again": LongOutage(10),
 }
+GAP_OPS: dict[str, commands.Op] = {
+    **{f"gap-put-{number}": queues.Enqueue(b"q", b"v") for number in (1, 2, 3)},
+    "gap-cancel": queues.CancelAny(b"q", 2, True),
+    "gap-take": queues.TakeMany(b"q", SECRET, [1_000, 1_000], 0, False),
+    "gap-cancel-started": queues.CancelAny(b"q", 3, True),
+    "gap-cancel-running": queues.CancelAny(b"q", 3, False),
+}
 WAIT_OPS: dict[str, commands.Op] = {
     "wait-holds": Wait(b"_locks/l", b"a" * 16, 1, 9_000, 3_000, 20_000, b"v", 1),
     "wait-waits": Wait(b"_locks/l", b"b" * 16, 2, 9_000, 8_000, 20_000, b"v", 1),
@@ -197,6 +204,7 @@ def current() -> dict[str, str]:
         LOWERED_OPS,
         UNTIL_OPS,
         LONG_OUTAGE_OPS,
+        GAP_OPS,
     )
     return {name: line for sample in samples for name, line in applied(sample).items()}
 

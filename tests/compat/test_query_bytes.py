@@ -52,6 +52,7 @@ from kvstore.store.queues.queries import (
     Front,
     HeldItems,
     Peek,
+    WaitingItems,
 )
 from kvstore.store.quotas.queries import QuotaUse, Sizes
 from kvstore.store.redis.queries import AnswerPiece, CountRedisKeys, KeyPage
@@ -98,6 +99,7 @@ SENT = [
     (Front(b"q", 7, True), ("queue_front", b"q", 7, True)),
     (Decided(b"q"), ("queue_decided", b"q")),
     (DeadLetters(b"q", 7), ("queue_dead", b"q", 7)),
+    (WaitingItems(b"q", 7, 8, 9), ("queue_waiting", b"q", 7, 8, 9)),
     (HeldItems(b"q", True, 7, 8, 9), ("queue_held", b"q", True, 7, 8, 9)),
     (QuotaUse([b"p"]), ("quota_use", [b"p"])),
     (Sizes(b"", b"/", b"a"), ("sizes", b"", b"/", b"a")),

@@ -165,7 +165,7 @@ GROUPS = {
             "the next page has more",
         ),
         (
-            "running, delayed or dead items in a page",
+            "waiting, running, delayed or dead items in a page",
             "store.queues.queries:ITEMS_LISTED_MAX",
             "the next page has more",
         ),

@@ -30,6 +30,7 @@ Examples:
   kvctl queue put mail ann@example.org       append an item
   kvctl queue take mail --ttl 5m -o json     hold the first item; print it and its token
   kvctl queue ls                             count the items of all queues
+  kvctl queue waiting mail                   list the items that wait for a worker
   kvctl queue running mail                   list the items that workers hold
   kvctl queue dead mail                      list its dead letters
   kvctl queue rm mail                        delete all its items
@@ -185,6 +186,20 @@ def ls(settings: Settings, prefix: str) -> None:
     settings.show_rows("queues", rows, ("name", "waiting", "held", "dead", "oldest"))
 
 
+@queue.command("waiting", short_help="List the items that a take can get now.")
+@click.argument("name")
+def waiting(settings: Settings, name: str) -> None:
+    """List the items of the queue NAME that wait for a worker: first those whose hold or delay has ended,
+    and then the new ones in their order.
+
+    \b
+    Examples:
+      kvctl queue waiting mail
+      kvctl queue waiting mail -o jsonl
+    """
+    _show_items(settings, name, "waiting")
+
+
 @queue.command("running", short_help="List the items that workers hold.")
 @click.argument("name")
 def running(settings: Settings, name: str) -> None:
@@ -223,20 +238,22 @@ def _show_held(settings: Settings, name: str, state: str, column: str) -> None:
     settings.show_rows("items", rows(), ("id", "deliveries", column, "value"))
 
 
-@queue.command("cancel", is_write=True, short_help="Delete a running or delayed item.")
+@queue.command("cancel", is_write=True, short_help="Delete a waiting, delayed or running item.")
 @click.argument("name")
 @click.argument("item_id", metavar="ID", type=click.IntRange(0))
-def cancel(settings: Settings, name: str, item_id: int) -> None:
-    """Delete the running or delayed item ID of the queue NAME. Its worker learns of that at its next renewal.
-    Exits 3 if there is no such item.
+@click.option("--if-unstarted", is_flag=True, help="Leave the item alone if it has been delivered.")
+def cancel(settings: Settings, name: str, item_id: int, if_unstarted: bool) -> None:
+    """Delete the waiting, delayed or running item ID of the queue NAME. Its worker learns of that at its next
+    renewal. Exits 3 if nothing is deleted. With --if-unstarted, exit code 0 means that the job never runs.
 
     \b
     Examples:
       kvctl queue cancel mail "$(kvctl queue put mail later --delay 1h)"
-      kvctl queue cancel mail 7 || echo not held
+      kvctl queue cancel mail 7 --if-unstarted || echo too late
     """
-    if not _call(settings, QueueCalls(key_of(name)).cancel(item_id)):
-        raise Failure(f"the queue has no running or delayed item {item_id}", exit_codes.NOT_FOUND)
+    if not _call(settings, QueueCalls(key_of(name)).cancel(item_id, if_unstarted)):
+        kind = "unstarted item" if if_unstarted else "item"
+        raise Failure(f"the queue has no {kind} {item_id} that can be cancelled", exit_codes.NOT_FOUND)
     settings.show_on_request({"cancelled": True})
     settings.hint("cancelled")
 
@@ -251,10 +268,14 @@ def dead(settings: Settings, name: str) -> None:
       kvctl queue dead mail
       kvctl queue dead mail -o jsonl
     """
+    _show_items(settings, name, "dead")
+
+
+def _show_items(settings: Settings, name: str, state: str) -> None:
     rows = (
         {"id": item.id, "deliveries": item.deliveries, "error": item.error}
         | _value_field(item.value, settings.form())
-        for item in _items(settings, QueueCalls(key_of(name)).dead_page)
+        for item in _items(settings, partial(QueueCalls(key_of(name)).item_page, state))
     )
     settings.show_rows("items", rows, ("id", "deliveries", "value", "error"))
 

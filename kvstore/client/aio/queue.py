@@ -62,6 +62,7 @@ class Queue(BaseQueue[Job]):
 
     put = awaited(QueueCommands.put)
     put_many = awaited(QueueCommands.put_many)
+    waiting = awaited(QueueCommands.waiting)
     running = awaited(QueueCommands.running)
     delayed = awaited(QueueCommands.delayed)
     cancel = awaited(QueueCommands.cancel)

@@ -120,5 +120,14 @@ class HeldItemPage(TypedDict):
     next: str | None
 
 
+class WaitingItem(Peeked):
+    error: str
+
+
+class WaitingItemPage(TypedDict):
+    items: list[WaitingItem]
+    next: str | None
+
+
 class Cancelled(TypedDict):
     cancelled: bool

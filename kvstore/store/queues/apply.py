@@ -121,7 +121,8 @@ def _deliver(queue: StoredQueue, due: Due | None, hold: Hold) -> ops.TakenRow | 
     summary = queue.summary
     if due is not None or summary.fresh_count > 0:
         item_id, old_due_ms = (due.item_id, due.hold.due_ms) if due else (summary.first_id, None)
-        summary.first_id += due is None
+        if due is None:
+            queue.forget_fresh(item_id)
         if (value := queue.read(queue.keys.item(item_id))) is not None:
             if due is not None:
                 hold.deliveries, hold.error = due.hold.deliveries + 1, due.hold.error
@@ -231,6 +232,19 @@ def _cancel(batch: WriteBatch, op: ops.Cancel) -> ops.CancelResult:
     return ops.CancelResult(OK, hold is not None)
 
 
+@applies(ops.CancelAny)
+def _cancel_any(batch: WriteBatch, op: ops.CancelAny) -> ops.CancelResult:
+    with StoredQueue(batch, op.name) as queue:
+        if queue.is_fresh(op.item_id):
+            queue.delete(op.item_id, None)
+            queue.forget_fresh(op.item_id)
+        elif (hold := queue.hold(op.item_id)) is not None and not (op.if_unstarted and hold.taken_count):
+            queue.delete(op.item_id, hold.due_ms)
+        else:
+            return ops.CancelResult(OK, False)
+    return ops.CancelResult(OK, True)
+
+
 @applies(ops.ClearDead)
 def _clear_dead(batch: WriteBatch, op: ops.ClearDead) -> Steps[ops.ClearDeadResult]:
     with StoredQueue(batch, op.name) as queue:
@@ -255,7 +269,7 @@ def _purge(batch: WriteBatch, op: ops.Purge) -> Steps[ops.PurgeResult]:
     with StoredQueue(batch, op.name) as queue:
         summary, count, byte_count = queue.summary, 0, 0
         held = queue.first_holds(PURGED_MAX) if summary.hold_count else []
-        fresh = [(None, item_id) for item_id in range(summary.first_id, summary.next_id)[:PURGED_MAX]]
+        fresh = [(None, item_id) for item_id in queue.fresh_ids(summary.first_id, PURGED_MAX)]
         dead = queue.dead_ids(0, INT64_MAX, PURGED_MAX)
         doomed: list[tuple[int | None, int]] = [*held, *fresh, *((None, each) for each in dead)]
         for due_ms, item_id in doomed[:PURGED_MAX]:
@@ -265,8 +279,8 @@ def _purge(batch: WriteBatch, op: ops.Purge) -> Steps[ops.PurgeResult]:
             queue.delete(item_id, due_ms)
             if count > len(held) + len(fresh):
                 queue.forget_death(item_id)
-            else:
-                summary.first_id += due_ms is None
+            elif due_ms is None:
+                queue.forget_fresh(item_id)
             if batch.spend():
                 yield
     return ops.PurgeResult(OK, count, summary.has_items)

@@ -211,6 +211,28 @@ class StoredQueue:
         _write(self.batch, self.keys.item(item_id), op.value, item_attributes(op.unix_ms))
         return item_id
 
+    def is_fresh(self, item_id: int) -> bool:
+        is_in_range = self.summary.first_id <= item_id < self.summary.next_id
+        return is_in_range and self.batch.head(keys.HEAD + self.keys.item(item_id)) is not None
+
+    def fresh_ids(self, first_id: int, count: int) -> list[int]:
+        """Returns the ids of up to `count` fresh items, from `first_id` on."""
+        if not self.summary.gap_count:
+            return [*range(first_id, self.summary.next_id)[:count]]
+        start, end = (keys.HEAD + self.keys.item(each) for each in (first_id, self.summary.next_id))
+        return [id_in(key) for key, _ in islice(self.batch.scan(start, end), count)]
+
+    def forget_fresh(self, item_id: int) -> None:
+        """Records in the summary that a fresh item is taken or deleted."""
+        summary = self.summary
+        if item_id != summary.first_id:
+            summary.gap_count += 1
+        elif not summary.gap_count:
+            summary.first_id += 1
+        else:
+            [summary.first_id] = self.fresh_ids(item_id + 1, 1) or [summary.next_id]
+            summary.gap_count = max(0, summary.gap_count - (summary.first_id - item_id - 1))
+
     def schedule(self, item_id: int, delay_ms: int) -> None:
         self.write_hold(item_id, Hold(b"", 0, 0, self.batch.clock_ms + delay_ms, is_scheduled=True), None)
 

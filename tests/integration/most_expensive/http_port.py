@@ -465,7 +465,7 @@ def redis_keys(http):
 @CASES.add(
     *(f"queue_{each}" for each in ("put", "take", "keepalive", "release", "ack", "info", "list")),
     *(f"queue_{each}" for each in ("peek", "dead", "retry", "discard", "delete")),
-    *(f"queue_{each}" for each in ("put_many", "turn", "running", "delayed", "cancel")),
+    *(f"queue_{each}" for each in ("put_many", "turn", "waiting", "running", "delayed", "cancel")),
 )
 def queues(http):
     name = "%" * NAME_BYTES_MAX
@@ -488,6 +488,7 @@ def queues(http):
         [job] = http("queue_turn", name, body={"take": ITEMS_MAX, "ttl": "1h"}, headers=JSON)["jobs"]
     item = {"value": "v" * (DEFAULTS.limits.batch_bytes_max // ITEMS_MAX - 32)}
     http("queue_put_many", name, body={"items": [item] * ITEMS_MAX})
+    http("queue_waiting", name, headers=JSON)
     http("queue_running", name, headers=JSON)
     http("queue_delayed", name, headers=JSON)
     http("queue_cancel", name, id=job["id"])

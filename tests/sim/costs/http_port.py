@@ -114,6 +114,7 @@ ROWS = {
         "queue_take": lambda h: h.take(),
         "queue_turn": lambda h: h("queue_turn", "q", body=HOUR | {"ack": [h.take()], "take": 1}),
         "queue_running": lambda h: (h.take(), h("queue_running", "q")),
+        "queue_waiting": lambda h: h("queue_waiting", "q"),
         "queue_peek": lambda h: h("queue_peek", "q"),
         "queue_dead": lambda h: h("queue_dead", h.with_dead_letter()),
         "changed_keys": lambda h: h.read_change(h("touch", KEY, body=HOUR)["revision"]),

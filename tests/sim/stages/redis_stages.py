@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from kvstore.core.wire import peer
+from kvstore.node.features import SUPPORTED
 from kvstore.ports.redis.service.wire import Multi, Pipeline, Watch
 from kvstore.rules.access.caller import UNRESTRICTED
 from kvstore.store.redis.space import prefix_of
@@ -82,6 +83,7 @@ class RedisScript(Script):
         shards: int = 1,
         seed: int = 2,
         has_ports: bool = False,
+        level: int = SUPPORTED,
         **sections: dict[str, Any],
     ) -> None:
         def edit(config: Any) -> Any:
@@ -91,7 +93,7 @@ class RedisScript(Script):
                 changed["nodes"] = tuple(replace(each, resp=f"{each.id}:6379") for each in config.nodes)
             return replace(config, has_script_ms_max="script_ms_max" in sections.get("redis", ()), **changed)
 
-        super().__init__(nodes=nodes, shards=shards, seed=seed, edit=edit)
+        super().__init__(nodes=nodes, shards=shards, seed=seed, edit=edit, level=level)
         self.start()
         self.run(1.5)
         if 0 in self.process(N1).node.host.replicas:

@@ -57,7 +57,8 @@ ROWS = {
         **each("cached_get cached_delete", lambda h, name: h(name, h.cached(), "k")),
         **each("scan watch queue_list", lambda h, name: h(name, prefix=h.key())),
         **each(
-            "queue_info queue_peek queue_running queue_delayed queue_dead", lambda h, name: h(name, h.queue())
+            "queue_info queue_peek queue_waiting queue_running queue_delayed queue_dead",
+            lambda h, name: h(name, h.queue()),
         ),
         **each("limit_policy experiment cache", of_created),
         **each("limit_policies experiments readyz"),

@@ -298,7 +298,7 @@ ROWS = {
         **methods("Client.lease_info", KV, lambda p: p.lease().id),
         **methods("Typed.get", typed, KEY),
         **methods("Lock.locked", Program.lock),
-        **methods("Queue.length info peek running delayed dead_letters", Program.queue),
+        **methods("Queue.length info peek waiting running delayed dead_letters", Program.queue),
         **methods("NearCache.get", Program.near, KEY),
         **methods("NearCache.get_many", Program.near, lambda p: [p.key()]),
         **methods("SharedCache.put", Program.shared, "k", "v"),

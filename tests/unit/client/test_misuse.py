@@ -159,6 +159,7 @@ ROWS = {
     "Queue.put": Row(lambda queue: queue.put(""), True, True, CLOSED),
     "Queue.put_many": Row(lambda queue: queue.put_many(["", ""]), True, True, CLOSED),
     "Queue.running": Row(lambda queue: queue.running(), False, False, CLOSED),
+    "Queue.waiting": Row(lambda queue: queue.waiting(), False, False, CLOSED),
     "Queue.delayed": Row(lambda queue: queue.delayed(), False, False, CLOSED),
     "Queue.cancel": Row(lambda queue: queue.cancel(0), False, False, CLOSED),
     "Queue.take": Row(lambda queue: (job := queue.take(wait=0)) and inside(job), True, False, CLOSED),

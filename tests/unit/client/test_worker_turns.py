@@ -11,7 +11,7 @@ from itertools import count
 import pytest
 
 from kvstore.base.config import Limits
-from kvstore.client import AsyncClient, Client, ItemLost, OutcomeUnknown, TooLarge, op
+from kvstore.client import AsyncClient, Client, ItemLost, OutcomeUnknown, QueueItem, TooLarge, op
 from kvstore.client.queue_takes import Received
 from tests.support.either_client import cluster, kv  # noqa: F401
 from tests.support.live_cluster import Drop, LiveCluster, problem
@@ -165,3 +165,25 @@ def test_held_items_are_listed_and_cancelled(kv):
     assert (queue.cancel(job.id), queue.cancel(job.id)) == (True, False)
     with pytest.raises(ItemLost):
         job.ack()
+
+
+def test_waiting_items_are_listed_and_cancelled_within_a_namespace(kv):
+    queue, other = kv.namespace("t/").queue("q", ttl=600), kv.queue("q")
+    ids = queue.put_many([b"\xff"] * 103)
+    assert (other.waiting(), other.cancel(ids[1])) == ([], False)
+    with queue.take():
+        assert [queue.cancel(each, if_unstarted=True) for each in (ids[0], ids[2])] == [False, True]
+    assert [each.id for each in queue.waiting()] == [ids[1], *ids[3:]]
+    assert queue.waiting(limit=1) == [QueueItem(ids[1], b"\xff", 0)]
+
+
+def test_a_cancel_whose_answer_is_lost_still_says_that_it_has_cancelled(kv, cluster):
+    queue = kv.queue("q")
+    item_id = queue.put_many(["a", "b"])[1]
+
+    def lose_the_first(seen):
+        if "/cancel" in seen.target and asked(cluster, f"id={item_id}") == 1:
+            raise Drop
+
+    cluster.after = lose_the_first
+    assert (queue.cancel(item_id), queue.length(), asked(cluster, f"id={item_id}")) == (True, 1, 2)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvstore.service.coordination.queue_takes import Lines, Taking
 from kvstore.service.coordination.queues import Queue
-from kvstore.store.queues.layout import Hold, decoded
+from kvstore.store.queues.layout import Hold, Summary, decoded
 from kvstore.store.queues.ops import Cancel
 from kvstore.store.queues.stored import StoredQueue
 from kvstore.store.txn import apply as txn
@@ -21,6 +21,7 @@ TESTS = "tests/sim/stories/apps/test_queues.py::test_"
 CROWD = TESTS + "the_checker_accepts_a_crowd_that_loses_its_leader"
 JOBS = "tests/sim/stories/apps/test_queue_transactions.py::test_"
 TURNS = "tests/sim/stories/apps/test_queue_turns.py::test_"
+WAITING = "tests/sim/stories/apps/test_waiting_jobs.py::test_"
 TOTAL = JOBS + "the_total_is_exact_after_kills_and_a_split"
 
 
@@ -143,6 +144,58 @@ def failing_jobs_never_take_turns() -> Iterator[None]:
 )
 def pinned_item_is_cancelled() -> Iterator[None]:
     with patch.object(Cancel, "is_blocked", lambda *_: False):
+        yield
+
+
+@planted(
+    0,
+    "a take does not skip the ids of cancelled items",
+    shown_by=WAITING + "takes_and_counts_pass_over_cancelled_items",
+    sign="a gap hides",
+)
+def take_stops_at_a_gap() -> Iterator[None]:
+    with patch.object(StoredQueue, "fresh_ids", lambda _, first_id, count: [first_id]):
+        yield
+
+
+@planted(
+    0,
+    "the summary counts cancelled items",
+    shown_by=WAITING + "takes_and_counts_pass_over_cancelled_items",
+    sign="cancelled items count",
+)
+def gaps_are_counted() -> Iterator[None]:
+    with patch.object(Summary, "fresh_count", property(lambda summary: summary.next_id - summary.first_id)):
+        yield
+
+
+@planted(
+    0,
+    "a cancel of an unstarted item deletes any",
+    shown_by=WAITING + "a_cancel_of_an_unstarted_item_spares_every_job_that_has_begun",
+    sign="counts as kept from running",
+)
+def started_job_counts_as_unstarted() -> Iterator[None]:
+    cancel = Queue.cancel
+    with patch.object(
+        Queue, "cancel", lambda queue, item_id, **_: cancel(queue, item_id, if_unstarted=False)
+    ):
+        yield
+
+
+@planted(
+    0,
+    "a cancel loses its identity",
+    shown_by=WAITING + "a_retried_cancel_gets_its_first_answer_from_the_next_leader",
+    sign="a retry denies",
+)
+def retried_cancel_runs_again() -> Iterator[None]:
+    write = Queue.write
+
+    def anonymous(queue: Queue, op: Any, identity: Any, deadline: float) -> Any:
+        return write(queue, op, None if isinstance(op, Cancel) else identity, deadline)
+
+    with patch.object(Queue, "write", anonymous):
         yield
 
 

@@ -46,6 +46,7 @@ NOT_BY_CLIENTS = {
     "queues.IndexHolds": "each cluster builds its own",
     "queues.Lapse": "it writes what Fail or Excuse would",
     "queues.ExcuseHolds": "promotions and cancelled switchovers propose it",
+    "queues.Cancel": "CancelAny takes its place",
     "queues.Enqueue": "Append takes its place",
     "queues.Take": "TakeInTurn takes its place",
     "queues.TakeInTurn": "TakeMany takes its place",
@@ -239,7 +240,7 @@ def work(user: User) -> None:
     user.http(*user.rng.choice((*ends, ("PUT", f"{held}/keepalive"), ("DELETE", queue))))
 
 
-@causes("queues", "Undeliver Cancel Excuse")
+@causes("queues", "Undeliver CancelAny Excuse")
 def call_off_jobs(user: User) -> None:
     queue = "/v1/queues/called-off"
     user.http("POST", f"{queue}/batch", {"items": [{"value": "a"}, {"value": "b"}]})

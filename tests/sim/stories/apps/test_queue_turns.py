@@ -10,26 +10,8 @@ from kvstore.node.features import LEVELS
 from kvstore.node.txn.coordinator import Transactions
 from kvstore.store.queues import queries
 from tests.sim.runs.bad_day.full_disks import leave_free
-from tests.sim.stages.script import N1, N2, Script
-
-ONCE = {"KV-Session": "a" * 32, "KV-Sequence": "1"}
-
-
-class Mail(Script):
-    def __init__(self, nodes=1, **options):
-        super().__init__(nodes=nodes, **options)
-        self.start()
-
-    def post(self, action, headers=None, at=N1, **body):
-        sent = json.dumps(body).encode() if body else b""
-        return json.loads(self.ask(at, "POST", f"/v1/queues/mail/{action}", sent, headers).body or "null")
-
-    def fill(self, values, **options):
-        return self.post("batch", items=[{"value": each, **options} for each in values])["results"]
-
-    def listed(self, state, cursor=""):
-        page = json.loads(self.ask(N1, "GET", f"/v1/queues/mail/{state}?cursor={cursor}").body)
-        return page["items"] + (self.listed(state, page["next"]) if page["next"] else [])
+from tests.sim.stages.mail import ONCE, Mail
+from tests.sim.stages.script import N1, N2
 
 
 def test_a_retried_turn_gets_the_same_items_and_a_withdrawn_one_costs_no_delivery():
@@ -120,7 +102,7 @@ def test_held_items_are_listed_in_pages_and_a_renewal_keeps_the_age(monkeypatch)
     [running], delayed = mail.listed("running"), mail.listed("delayed")
     assert (running["age_ms"], delayed[0]["due_in_ms"]) == pytest.approx((3000, 7000), abs=300)
     assert [each["value"] for each in (running, *delayed)] == list("axyz")
-    ids = (kept["id"], kept["id"], delayed[0]["id"], expired["id"] + 1)
+    ids = (kept["id"], kept["id"], delayed[0]["id"], expired["id"] + 2)
     assert [mail.post(f"cancel?id={each}")["cancelled"] for each in ids] == [True, False, True, False]
     turn = mail.post("turn", ack=[kept["token"]], take=9)
     assert (turn["acked"], [job["after_expiry"] for job in turn["jobs"]]) == ([False], [True, False])

@@ -49,3 +49,13 @@ def test_running_and_delayed_items_are_listed_and_cancelled(run: Run) -> None:
         assert (item["id"], item.keys()) == (item_id, {"id", "deliveries", time, "value"})
         assert "a\\x1b" in run("queue", state, "q", "-o", "table").stdout
         assert [run("queue", "cancel", "q", str(item_id)).exit_code for _ in "12"] == [0, 3]
+
+
+def test_waiting_items_are_listed_and_cancelled(run: Run) -> None:
+    ids = [answer(run, "put", "q", value)["id"] for value in "abc"]
+    answer(run, "take", "q", "--ttl", "1h")
+    codes = [run("queue", "cancel", "q", str(each), "--if-unstarted").exit_code for each in (ids[0], ids[2])]
+    assert codes == [3, 0]
+    assert answer(run, "waiting", "q")["items"] == [
+        {"id": ids[1], "deliveries": 0, "error": "", "value": "b"}
+    ]

@@ -131,7 +131,7 @@ async def use_queue_put(p, own):
 async def use_queue_lists(p, own):
     queue = p.kv.queue(own)
     await queue.peek(), await queue.length(), await queue.info(), await p.kv.queues(prefix=own)
-    await queue.running(), await queue.delayed(), await queue.dead_letters()
+    await queue.waiting(), await queue.running(), await queue.delayed(), await queue.dead_letters()
     await queue.cancel(1), await queue.retry_dead(), await queue.delete_dead(), await queue.delete()
 
 

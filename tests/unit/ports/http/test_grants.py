@@ -131,6 +131,7 @@ ROWS: dict[str, Row] = {
     "queue_put_many": Row("/v1/queues/app/batch", "queue app", "queue apq", {"items": [{"value": "v"}]}),
     "queue_turn": Row("/v1/queues/app/turn", "queue app", "queue apq", {"take": 1}),
     "queue_running": Row("/v1/queues/app/running", "queue app", "queue apq"),
+    "queue_waiting": Row("/v1/queues/app/waiting", "queue app", "queue apq"),
     "queue_delayed": Row("/v1/queues/app/delayed", "queue app", "queue apq"),
     "queue_cancel": Row("/v1/queues/app/cancel?id=1", "queue app", "queue apq"),
     "queue_peek": Row("/v1/queues/app/peek", "queue app", "queue apq"),

@@ -7,8 +7,9 @@ import pytest
 from kvstore.reserved import is_queue_key
 from kvstore.store import commands
 from kvstore.store.queues import apply
-from kvstore.store.queues.layout import Layout
-from kvstore.store.queues.ops import Acknowledge, Enqueue, Extend, GiveBack, Purge, Take
+from kvstore.store.queues.layout import Layout, Summary, decoded
+from kvstore.store.queues.ops import Acknowledge, CancelAny, Enqueue, Extend, GiveBack, Purge, Take, TakeMany
+from kvstore.store.queues.queries import WaitingItems
 from kvstore.store.results import ITEM_LOST, OK, REFUSED
 from tests.support.packed_queries import ask_packed
 from tests.support.tablets import Tablet, make_engines
@@ -82,3 +83,37 @@ def test_keys_that_no_queue_has_written_do_not_halt_the_replica(tmp_path):
     tablet.put(keys.hold(second), b"\xc1")
     assert tablet.run(Acknowledge(NAME, second, bytes(12)), Purge(NAME)) == [[ITEM_LOST], [OK, 1, False]]
     assert keys_of(tablet) == []
+
+
+@pytest.mark.parametrize("kind", ["memory", pytest.param("rocksdb", marks=pytest.mark.slow)])
+def test_fresh_items_keep_their_order_and_count_whichever_are_cancelled(kind, tmp_path, monkeypatch):
+    monkeypatch.setattr(apply, "PURGED_MAX", 3)
+    rng, tablet = Random(1), Tablet(make_engines(kind), str(tmp_path / "tablet"))
+    fresh, ever = [], [0]
+    for _ in range(300):
+        draw = rng.random()
+        if draw < 0.25:
+            ids = [item_id for _, item_id in tablet.run(*[Enqueue(NAME, b"v")] * rng.randint(1, 5))]
+            assert ids[0] > ever[-1]
+            fresh, ever = fresh + ids, ever + ids
+        elif draw < 0.85:
+            ids = rng.choices(ever[-12:], k=2)
+            for item_id, result in zip(
+                ids, tablet.run(*(CancelAny(NAME, i, True) for i in ids)), strict=True
+            ):
+                assert result == [OK, item_id in fresh]
+                fresh = [each for each in fresh if each != item_id]
+        elif draw < 0.95:
+            [result] = tablet.run(TakeMany(NAME, bytes(12), [TTL_MS] * 2, 0, False))
+            taken = [row[1] for row in result[2]] if result[0] == OK else []
+            assert taken == fresh[:2]
+            for item_id in taken:
+                tablet.run(Acknowledge(NAME, item_id, bytes(12)))
+            del fresh[:2]
+        else:
+            assert tablet.run(Purge(NAME)) == [[OK, len(fresh[:3]), len(fresh) > 3]]
+            del fresh[:3]
+        summary = decoded(tablet.value(Layout(NAME).summary), Summary) if fresh else Summary(0, 0)
+        assert (summary.fresh_count, tablet.machine.key_count) == (len(fresh), len(fresh) + bool(fresh))
+        assert [row.item_id for row in tablet.machine.query(WaitingItems(NAME, 0, 0, 0)).rows] == fresh
+    tablet.machine.close()
