@@ -157,6 +157,14 @@ def holds_do_not_exclude() -> None:
     replace(StoredQueue, "due", held_first)
 
 
+def slots_are_not_compared() -> None:
+    """A schedule's job is put although another worker has put it meanwhile."""
+    from kvstore.service.coordination import schedules
+    from kvstore.store.txn.ops import OPERATORS, REVISION, Compare
+
+    replace(schedules, "Compare", lambda key, *_: Compare(key, REVISION, OPERATORS["ge"], 0))
+
+
 def refused_writes_are_sent() -> None:
     """A write that a leader's queue has refused is logged all the same."""
     from kvstore.node.flow.write_queue import WriteQueues
@@ -180,6 +188,7 @@ MUTANTS: dict[str, Callable[[], None]] = {
     "entries-survive-the-term": entries_survive_the_term,
     "etcd-watches-begin-late": etcd_watches_begin_late,
     "holds-do-not-exclude": holds_do_not_exclude,
+    "slots-are-not-compared": slots_are_not_compared,
     "refused-writes-are-sent": refused_writes_are_sent,
     "states-differ": states_differ,
     "syncs-do-nothing": syncs_do_nothing,

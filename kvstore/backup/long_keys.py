@@ -10,7 +10,7 @@ from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
 from kvstore.core.backup.blocks import Row
 from kvstore.errors import KvError
-from kvstore.reserved import ETCD_KEYS, is_queue_key
+from kvstore.reserved import ETCD_KEYS, belongs_to_queue
 from kvstore.store.redis.space import NAME_AT, PREFIXES, database_of, is_named_key
 
 SHOWN_BYTES = 40
@@ -48,4 +48,4 @@ def _name_of(key: bytes) -> bytes:
     """Returns the part of a stored key to which the limit applies."""
     if (database := database_of(key)) is not None:
         return key[len(PREFIXES[database]) + NAME_AT :] if is_named_key(key) else b""
-    return b"" if is_queue_key(key) else key.removeprefix(ETCD_KEYS)
+    return b"" if belongs_to_queue(key) else key.removeprefix(ETCD_KEYS)

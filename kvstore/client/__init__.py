@@ -106,6 +106,7 @@ if TYPE_CHECKING:
     from kvstore.client.live import AsyncLive, Live
     from kvstore.client.queues import HeldItem, QueueInfo, QueueItem
     from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult, TouchResult
+    from kvstore.client.schedules import Schedule
     from kvstore.client.transactions import Committed, Compare, when
     from kvstore.client.transactions import When as When
     from kvstore.client.typed import AsyncTyped, Typed
@@ -115,6 +116,7 @@ __all__ = [
     "ConfirmRequired",
     "CostTooHigh",
     "RevisionInFuture",
+    "Schedule",
     "Unauthenticated",
     "NotFound",
     "KeyNotFound",
@@ -217,6 +219,7 @@ _LAZY = {
     "changes": ("Change", "Delete", "Expire", "Progress", "Put", "Resynced"),
     "live": ("AsyncLive", "Live"),
     "queues": ("HeldItem", "QueueInfo", "QueueItem"),
+    "schedules": ("Schedule",),
     "results": ("DeleteResult", "IncrResult", "Leader", "LeaseInfo", "PutResult", "TouchResult"),
     "transactions": ("Committed", "Compare", "When", "when"),
     "typed": ("AsyncTyped", "Typed"),

@@ -21,6 +21,7 @@ from kvstore.service.coordination.leases import Leasing
 from kvstore.service.coordination.locks import Locks
 from kvstore.service.coordination.queue_takes import Lines
 from kvstore.service.coordination.queues import Queues
+from kvstore.service.coordination.schedules import Schedules
 from kvstore.service.keys.batch import Batches
 from kvstore.service.keys.kv import Keys
 from kvstore.service.keys.ranges import Ranges
@@ -42,6 +43,7 @@ class Service:
         self.locks = Locks(backend)
         self.queues = Queues(backend)
         self.queue_lines = Lines(backend)
+        self.schedules = Schedules(backend)
         self.backups = Backups(backend)
         self.changes = Changes(backend)
         self.restores = Restores(backend)

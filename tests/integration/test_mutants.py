@@ -24,6 +24,7 @@ BUGS = [
     ("local", "acknowledged-before-sync", "power", "mixed", "0.5-1"),
     ("local", "entries-survive-the-term", "pause", "cache", "2-5"),
     ("local", "holds-do-not-exclude", "kill-leader", "jobs", "2-5"),
+    ("local", "slots-are-not-compared", "kill-leader", "schedules", "2-5"),
     ("local", "refused-writes-are-sent", "kill-leader", "burst", "2-5"),
     ("hosts", "reads-without-quorum", "cut-leader", "register", "3-5"),
     ("hosts", "acknowledged-by-one", "cut-leader", "mixed", "3-5"),
@@ -32,6 +33,7 @@ BUGS = [
     ("compose", "reads-anywhere", "pause,unplug", "register", "2-5"),
     ("compose", "acknowledged-by-one", "isolate", "mixed", "3-5"),
 ]
+SIGNS = {"jobs": "has two holders", "schedules": "was put twice"}
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
@@ -61,7 +63,7 @@ def test_a_planted_bug_is_found(
     missing = missing_for(nemesis.split(","), target)
     if missing:
         pytest.skip(missing)
-    codes, sign = [], "has two holders" if workload == "jobs" else "not linearizable"
+    codes, sign = [], SIGNS.get(workload, "not linearizable")
     for attempt in range(ATTEMPTS):
         code, output = run(target, nemesis, workload, fault, tmp_path / str(attempt), mutant)
         codes.append(code)

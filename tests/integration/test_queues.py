@@ -7,6 +7,8 @@ from contextlib import ExitStack
 
 import pytest
 
+from chaos.checkers.schedules import check_schedules, slots_of
+from chaos.history import Operation
 from chaos.targets.local import LocalCluster
 from kvstore.client import Client, QueueInfo
 from kvstore.reserved import queue_tag
@@ -31,6 +33,16 @@ with Client(*endpoints, timeout=60) as kv, open(path, "a", buffering=1) as log:
             log.write(f"acked {job.value.decode()}\\n")
         except ItemLost:
             pass
+"""
+PERIODIC_WORKER = """
+import sys, threading, time
+from kvstore.client import Client
+
+error_s, *endpoints = sys.argv[1:]
+time.time = lambda right=time.time: right() + int(error_s)
+with Client(*endpoints, timeout=60) as kv:
+    kv.queue("jobs").schedule("tick", "{first_slot} {slot}", every=1)
+    threading.Event().wait()
 """
 
 
@@ -127,3 +139,28 @@ def test_clients_and_nodes_of_different_releases_run_each_job_once(tmp_path, old
         environment = {"PYTHONPATH": str(code["node"])}
         cluster, _ = started(stack, tmp_path / "cluster", nodes=1, shards=1, environment=environment)
         subprocess.run([sys.executable, "-c", PROGRAM, cluster.client["n1"]], cwd=code["client"], check=True)
+
+
+def test_each_slot_is_in_one_job_although_workers_with_wrong_clocks_and_the_leader_are_killed(tmp_path):
+    with ExitStack() as stack:
+        cluster, kv = started(stack, tmp_path / "cluster", shards=2)
+        queue, workers = kv.queue("jobs"), []
+
+        def wait_for_jobs():
+            count = queue.length() + 4
+            cluster.wait_until(lambda: queue.length() >= count, 120, "the schedule puts jobs")
+
+        for error_s in (3600, 0, -3600):
+            command = [sys.executable, "-c", PERIODIC_WORKER, str(error_s), *cluster.client.values()]
+            workers.append(stack.enter_context(subprocess.Popen(command)))
+            stack.callback(workers[-1].kill)
+        for worker in workers[:2]:
+            wait_for_jobs()
+            worker.kill()
+        wait_for_jobs()
+        cluster.kill(until(lambda: cluster.leader_of_key(queue_tag(b"jobs").decode())))
+        wait_for_jobs()
+        page = kv.fetch("GET", "/v1/queues/jobs/waiting")
+        history = [Operation(0, "periodic_jobs", "jobs", outcome="ok", result=page)]
+        print("slots of each job:", [*map(len, slots_of(history).values())])
+        assert check_schedules(history) == []

@@ -170,6 +170,23 @@ GROUPS = {
             "the next page has more",
         ),
         ("their size", "store.queues.queries:LISTED_BYTES_MAX", "the next page has more"),
+        ("characters of a schedule's name", "service.coordination.schedules:NAME_CHARS_MAX", INVALID),
+        (
+            "its interval",
+            "service.coordination.slots:EVERY_S_MIN service.coordination.slots:EVERY_S_MAX",
+            INVALID,
+        ),
+        ("characters of its cron expression", "service.coordination.slots:CRON_CHARS_MAX", INVALID),
+        (
+            "how far its last slot may be ahead of a node's clock",
+            "service.coordination.schedules:AHEAD_S_MAX",
+            "412 `precondition-failed`",
+        ),
+        (
+            "schedules in a page of their list",
+            "service.coordination.schedules:LISTED_MAX",
+            "the next page has more",
+        ),
         ("one request's wait for an item", "service.coordination.queue_takes:WAIT_MS_MAX", INVALID),
         ("takes that wait at a node", "limits.waiting_reads_max", OVERLOADED),
         (

@@ -41,7 +41,7 @@ GROUPS = {
         client,
         "Lease AsyncLease LeaseInfo Lock AsyncLock Held AsyncHeld Leader",
     ),
-    "Work queues": (client, "Queue AsyncQueue Job AsyncJob QueueInfo QueueItem HeldItem"),
+    "Work queues": (client, "Queue AsyncQueue Job AsyncJob QueueInfo QueueItem HeldItem Schedule"),
     "Rate limiters": (apps, "Limiter BlockingLimiter AsyncLimiter Verdict"),
     "Rate limits in web frameworks": (
         apps,

@@ -11,7 +11,7 @@ and bodies."""
 GROUPS = (
     ("Keys and transactions", "http.md", "/v1/kv /v1/batch /v1/requests /v1/txn"),
     ("Watches, leases and locks", "http_coordination.md", "/v1/watch /v1/leases /v1/locks /v1/elections"),
-    ("Work queues", "http_queues.md", "/v1/queues"),
+    ("Work queues", "http_queues.md", "/v1/queues /v1/schedules"),
     ("Rate limits", "../limiter/reference.md#over-http", "/v1/limits"),
     ("Shared caches", "../caches/reference.md#over-http", "/v1/caches"),
     ("Flags and experiments", "../flags/reference.md#over-http", "/v1/exp /ofrep"),

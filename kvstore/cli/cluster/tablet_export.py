@@ -19,7 +19,7 @@ from kvstore.errors import Corrupt
 from kvstore.files import OsFiles
 from kvstore.node.disk.tablets import needs_tablet
 from kvstore.node.repair.salvage import SalvageEngine, with_log
-from kvstore.reserved import ELECTIONS, ETCD, ETCD_KEYS, LOCKS, QUEUES, REDIS, REDIS_KEYS, is_queue_key
+from kvstore.reserved import ELECTIONS, ETCD, ETCD_KEYS, LOCKS, QUEUES, REDIS, REDIS_KEYS, belongs_to_queue
 from kvstore.store import MemoryEngines
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
@@ -50,7 +50,7 @@ def export(path: Path, prefix: bytes, replica: RecoveredReplica | None = None, *
         engine, clock_ms = with_log(salvaged, replica, warn)
         for record_key, record in engine.scan(first, end):
             key = record_key[1:]
-            if (key.startswith((ETCD_KEYS, *REDIS_KEYS)) or is_queue_key(key)) and not prefix.startswith(
+            if (key.startswith((ETCD_KEYS, *REDIS_KEYS)) or belongs_to_queue(key)) and not prefix.startswith(
                 (ETCD, REDIS, QUEUES)
             ):
                 stored_count += 1

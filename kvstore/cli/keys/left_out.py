@@ -20,6 +20,8 @@ def notes(client: Client, prefix: bytes) -> Iterator[str]:
     names = b"" if _overlap(prefix, QUEUES) else prefix
     if _lists_any(client, codec.query("/v1/queues", prefix=names), "queues"):
         yield "queues are not exported; `kvctl backup create` saves their items"
+    if _lists_any(client, codec.query("/v1/schedules", prefix=names), "schedules"):
+        yield "schedules are not exported; their workers create them again when they start"
     hides_etcd = ETCD.startswith(prefix) and prefix != ETCD
     if hides_etcd and _lists_any(client, codec.query("/v1/kv", prefix=ETCD_KEYS, limit=1)):
         yield "the etcd port's keys are not exported; `etcdctl get --prefix '' -w json` writes them"

@@ -1,10 +1,11 @@
-"""`kvctl queue`: the items of work queues, and their dead letters."""
+"""`kvctl queue`: the items of work queues, their dead letters and their schedules."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
+from datetime import datetime
 from functools import partial
 from typing import Any, TypeVar
 
@@ -16,9 +17,12 @@ from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import DURATION, DURATION_OR_ZERO, Settings
 from kvstore.cli.keys.kv import key_of
+from kvstore.client import steps
+from kvstore.client.base.scheduler import Scheduler
 from kvstore.client.clock import claim_s
 from kvstore.client.queue_takes import Taking
 from kvstore.client.queues import Listed, QueueCalls
+from kvstore.client.schedules import Schedule, ScheduleCalls, declaration
 from kvstore.client.transport.plan import ApiCall
 
 T = TypeVar("T")
@@ -33,6 +37,7 @@ Examples:
   kvctl queue waiting mail                   list the items that wait for a worker
   kvctl queue running mail                   list the items that workers hold
   kvctl queue dead mail                      list its dead letters
+  kvctl queue schedules                      list the schedules of periodic jobs
   kvctl queue rm mail                        delete all its items
 """
 
@@ -333,10 +338,100 @@ def _clear_dead(settings: Settings, call: ApiCall[int], item_id: int | None, is_
     settings.hint(f"{done} {count}")
 
 
+@queue.command("schedule", is_write=True, short_help="Put an item at each slot of a schedule.")
+@click.argument("name")
+@click.argument("schedule_name", metavar="SCHEDULE")
+@value_argument()
+@click.option("--every", type=DURATION, help="An interval of whole seconds.")
+@click.option("--cron", metavar="EXPRESSION", help="In place of --every: five fields, as in a crontab.")
+@click.option("--timezone", metavar="ZONE", help="That of --cron, like UTC or Europe/Berlin.")
+@click.option("--once", is_flag=True, help="Put the item only if a slot is due now, and exit.")
+def schedule(
+    settings: Settings,
+    name: str,
+    schedule_name: str,
+    value: str,
+    is_text: bool,
+    is_file: bool,
+    every: float | None,
+    cron: str | None,
+    timezone: str | None,
+    once: bool,
+) -> None:
+    """Put VALUE into the queue NAME at each slot of SCHEDULE, for as long as this command runs, and print the
+    ids. Any number of commands and workers may declare the same schedule, and each slot is put once. In
+    VALUE, {slot} becomes the slot's time.
+
+    \b
+    Examples:
+      kvctl queue schedule mail digest 'digest {slot}' --every 1h --once
+      kvctl queue schedule mail report sales --cron '0 3 * * MON' --timezone Europe/Berlin --once
+    """
+    calls = ScheduleCalls(key_of(name), schedule_name)
+    fields = declaration(value_of(value, is_text=is_text, is_file=is_file), every, cron, timezone)
+
+    def show(item_id: int) -> None:
+        settings.show_value(item_id, {"id": item_id})
+
+    if once:
+        found, item_id = _call(settings, calls.declare(fields, if_exists=False))
+        if item_id is not None or settings.form("raw") != "raw":
+            settings.show_value(item_id, {"id": item_id})
+        settings.hint(f"the next slot is put only if this is run again from {_time(found.next_slot)} on")
+        return
+    with settings.client(is_long=True) as client:
+        scheduler = Scheduler(client._driver, calls, fields, show, settings.tell)
+        steps.run(scheduler.begin(settings.timeout()))
+        steps.run(scheduler.keep(lambda: False))
+
+
+@queue.command("schedules", short_help="List the schedules of periodic jobs.")
+@click.argument("prefix", default="")
+def schedules(settings: Settings, prefix: str) -> None:
+    """List the schedules of the queues whose names begin with PREFIX. If NEXT_SLOT is long past, no worker
+    declares the schedule, or the queue refuses its jobs.
+
+    \b
+    Examples:
+      kvctl queue schedules
+      kvctl queue schedules mail -o jsonl
+    """
+    with settings.client() as client:
+        rows = list(map(_schedule_fields, client.schedules(prefix)))
+    columns = ("queue", "name", "every_s", "cron", "timezone", "last_slot", "next_slot")
+    settings.show_rows("schedules", rows, columns)
+
+
+def _schedule_fields(found: Schedule) -> dict[str, Any]:
+    return asdict(found) | {"last_slot": _time(found.last_slot), "next_slot": _time(found.next_slot)}
+
+
+def _time(slot: datetime | None) -> str | None:
+    return None if slot is None else slot.isoformat().replace("+00:00", "Z")
+
+
+@queue.command("unschedule", is_write=True, short_help="Remove a schedule.")
+@click.argument("name")
+@click.argument("schedule_name", metavar="SCHEDULE")
+def unschedule(settings: Settings, name: str, schedule_name: str) -> None:
+    """Remove SCHEDULE of the queue NAME. Workers stop putting its jobs, until one of them starts and declares
+    it again. Exits 3 if there is no such schedule.
+
+    \b
+    Examples:
+      kvctl queue schedule mail digest all --every 1h --once && kvctl queue unschedule mail digest
+      kvctl queue unschedule mail weekly || echo unknown
+    """
+    if not _call(settings, ScheduleCalls(key_of(name), schedule_name).remove()):
+        raise Failure(f"the queue has no schedule {schedule_name}", exit_codes.NOT_FOUND)
+    settings.show_on_request({"removed": True})
+    settings.hint("removed")
+
+
 @queue.command("rm", is_write=True, short_help="Delete all items of a queue.")
 @click.argument("name")
 def rm(settings: Settings, name: str) -> None:
-    """Delete all items of the queue NAME, also those that are held or dead.
+    """Delete all items of the queue NAME, also those that are held or dead. Its schedules stay.
 
     \b
     Examples:

@@ -85,6 +85,7 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
     revoke = awaited(Commands.revoke)
     leader = awaited(Commands.leader)
     queues = awaited(Commands.queues)
+    schedules = awaited(Commands.schedules)
 
     def _set_up_coalescing(self, is_direct: bool) -> None:
         if is_direct:

@@ -66,6 +66,8 @@ class Queue(BaseQueue[Job]):
     running = awaited(QueueCommands.running)
     delayed = awaited(QueueCommands.delayed)
     cancel = awaited(QueueCommands.cancel)
+    schedule = awaited(QueueCommands.schedule)
+    unschedule = awaited(QueueCommands.unschedule)
     peek = awaited(QueueCommands.peek)
     dead_letters = awaited(QueueCommands.dead_letters)
     retry_dead = awaited(QueueCommands.retry_dead)
@@ -109,3 +111,6 @@ class Queue(BaseQueue[Job]):
         jobs, and gives their items back. `asyncio.run` does that at Ctrl-C and at a SystemExit. A job that
         passes `time_limit` is cancelled too. The rest is as in `Queue.work`."""
         await Worker(self, handler, concurrency, time_limit).run()
+
+    def _run_aside(self, work: steps.Steps[None]) -> None:
+        self._driver.in_task(steps.run_async(work))

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from kvstore.client.op import Operation
     from kvstore.client.queues import QueueInfo
     from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult, TouchResult
+    from kvstore.client.schedules import Schedule
     from kvstore.client.transactions import Committed, Compare
     from kvstore.client.transport.plan import ApiCall
     from kvstore.client.transport.trust import Trust
@@ -512,6 +513,15 @@ class Commands(BaseClient[Scan, Watch, Lock]):
         driver, start = self._root._driver, arguments.octets(prefix, "prefix")
         return driver.drive(
             all_queues(driver.core, self._kvstore_prefix, start, driver.limit(timeout), driver.event())
+        )
+
+    def schedules(self, prefix: str = "", *, timeout: Duration | None = None) -> list[Schedule]:
+        """Return the schedules of the queues whose names begin with `prefix`."""
+        from kvstore.client.schedules import all_schedules
+
+        driver, start = self._root._driver, arguments.octets(prefix, "prefix")
+        return driver.drive(
+            all_schedules(driver.core, self._kvstore_prefix, start, driver.limit(timeout), driver.event())
         )
 
     def leader(self, name: str | bytes, *, timeout: Duration | None = None) -> Leader | None:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, overload
 
+from kvstore.base.interruptions import Latch
 from kvstore.client import steps
 from kvstore.client.base.job import JobCommands
 from kvstore.client.base.queue import SPANS, QueueCommands
@@ -127,3 +128,6 @@ class Queue(QueueCommands[Job]):
     def _may_share(self) -> bool:
         """The main thread sends alone, for the reason in `Coalescer.call`."""
         return threading.current_thread() is not threading.main_thread() and super()._may_share()
+
+    def _run_aside(self, work: steps.Steps[None]) -> None:
+        self._driver.in_thread(partial(steps.run, work), Latch())

@@ -20,6 +20,7 @@ from kvstore.rules.access import directory
 from kvstore.rules.experiments import document
 from kvstore.rules.limits import policy
 from kvstore.service.coordination import leases
+from kvstore.service.coordination.schedules import LISTED_MAX, NAME_CHARS_MAX
 from kvstore.service.keys import watch
 from kvstore.store.etcd.tree import PARTS_MAX
 from kvstore.store.locks import ops as locks
@@ -495,6 +496,21 @@ def queues(http):
     http("queue_peek", name, headers=JSON)
     assert http("queue_info", name)["name"] in [each["name"] for each in http("queue_list")["queues"]]
     http("queue_delete", name, headers={"KV-Timeout": f"{WAIT_S}s"})
+
+
+@CASES.add("schedule_put", "schedule_list", "schedule_delete")
+def schedules(http):
+    queue, names = "%" * NAME_BYTES_MAX, [f"{number:0{NAME_CHARS_MAX}}" for number in range(LISTED_MAX)]
+    rarest = {
+        "cron": "59 23 */28 2 MON#5",
+        "timezone": "Europe/Berlin",
+        "value": "v" * LIMITS.value_bytes_max,
+    }
+    for name in names:
+        http("schedule_put", queue, name, body=rarest)
+    assert len(http("schedule_list")["schedules"]) == LISTED_MAX
+    for name in names:
+        http("schedule_delete", queue, name)
 
 
 @CASES.add(

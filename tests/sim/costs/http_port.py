@@ -15,6 +15,7 @@ from tests.support.api_node import ApiNode, Reply
 KEY = "p/k"
 NAMES = {"prefix": "p/", "limit": 5, "keys_only": 1}
 HOUR = {"ttl": "1h"}
+SCHEDULE = {"every": "1h", "value": "v"}
 USER = {"user": "u"}
 CONTEXT = {"context": {"targetingKey": "u"}}
 POLICY = {"by": "user", "rate": 1000, "period": "hour", "algorithm": "token-bucket", "prefetch": 0.1}
@@ -76,6 +77,12 @@ ROWS = {
         "queue_put_many": lambda h: h("queue_put_many", "q", body={"items": [{"value": "v"}] * 2}),
         "queue_cancel": lambda h: h("queue_cancel", "q", id=h.take().partition("-")[0]),
         "queue_delayed": lambda h: (h("queue_put", "q", body=b"v", delay="1h"), h("queue_delayed", "q")),
+        "schedule_put": lambda h: h("schedule_put", "q", "s", body=SCHEDULE),
+        "schedule_list": lambda h: (h("schedule_put", "q", "s", body=SCHEDULE), h("schedule_list")),
+        "schedule_delete": lambda h: (
+            h("schedule_put", "q", "t", body=SCHEDULE),
+            h("schedule_delete", "q", "t"),
+        ),
         "queue_info": lambda h: h("queue_info", "q"),
         "queue_list": lambda h: h("queue_list"),
         "queue_ack": lambda h: h("queue_ack", "q", h.take()),

@@ -129,6 +129,16 @@ ROWS = {
         "queue_ack": lambda h: [h("queue_ack", "q", token) for token in h.jobs()],
         "queue_turn": lambda h: h("queue_turn", "q", body=HOUR | {"ack": h.jobs()}),
         "queue_cancel": lambda h: [h("queue_cancel", "q", id=each.partition("-")[0]) for each in h.jobs()],
+        "schedule_delete": lambda h: (
+            [
+                (
+                    h("schedule_put", "q", name, body={"every": "1h", "value": "v"}),
+                    h("schedule_delete", "q", name),
+                )
+                for name in map(str, range(len(h.jobs())))
+            ]
+            + [h("queue_delete", "q")]
+        ),
         "queue_delete": lambda h: (h.jobs(), h("queue_delete", "q")),
         "queue_discard": lambda h: (
             [h("queue_release", "q", token) for token in h.jobs(max_deliveries=1)],

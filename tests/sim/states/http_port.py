@@ -10,6 +10,7 @@ from tests.sim.states.table import ADDS, CLAIMS, DOWN, FREES, LOCAL, MANAGES, OK
 from tests.support.api_node import ApiNode, Reply
 
 OUTCOMES = dict.fromkeys(("no-leader", "not-ready", "unavailable", "timeout", "outcome-unknown"), DOWN)
+SCHEDULE = {"every": "1h", "value": "v"}
 CLAIM = HOUR | {"value": "v"}
 BODIES = DOCUMENTS | {
     "limit_policy": DOCUMENTS["limit_policy"] | {"rate": 100_000},
@@ -55,7 +56,7 @@ ROWS = {
         ),
         "redis_keys": lambda h: h("redis_keys", 0),
         **each("cached_get cached_delete", lambda h, name: h(name, h.cached(), "k")),
-        **each("scan watch queue_list", lambda h, name: h(name, prefix=h.key())),
+        **each("scan watch queue_list schedule_list", lambda h, name: h(name, prefix=h.key())),
         **each(
             "queue_info queue_peek queue_waiting queue_running queue_delayed queue_dead",
             lambda h, name: h(name, h.queue()),
@@ -77,6 +78,7 @@ ROWS = {
         "txn that deletes in one shard": lambda h: h("txn", body={"then": h.ops("delete")[:1]}),
         "lease_keepalive_many": lambda h: h("lease_keepalive_many", body={"leases": [h.lease()]}),
         "queue_turn": lambda h: h("queue_turn", h.name, body={"ack": [h.job()["token"]], "take": 1}),
+        "schedule_delete": lambda h: h("schedule_delete", h.name, h.scheduled()),
         "queue_cancel": lambda h: h("queue_cancel", h.name, id=h.job()["id"]),
         "limit_reset": lambda h: h(
             "limit_reset", body={"policy": h.created("limit_policy"), "subject": "user:u"}
@@ -94,6 +96,7 @@ ROWS = {
         "batch": lambda h: h("batch", body={"ops": h.ops("put", value="longer")}),
         "put, with a marker": lambda h: h("put", h.name, body="v", marker=f"0:{h.name}m"),
         "txn": lambda h: h("txn", body={"then": h.ops("put", value="longer")}),
+        "schedule_put": lambda h: h("schedule_put", h.name, "s", body=SCHEDULE),
         "queue_put_many": lambda h: h("queue_put_many", h.name, body={"items": [{"value": "v"}]}),
     },
     CLAIMS: {
@@ -159,6 +162,10 @@ class Caller(PortCaller):
     def queue(self):
         self.do("queue_put", self.name)
         return self.name
+
+    def scheduled(self):
+        self.do("schedule_put", self.name, "s", body=SCHEDULE)
+        return "s"
 
     def job(self):
         return self.do("queue_take", self.queue(), **HOUR)

@@ -294,7 +294,7 @@ ROWS = {
         "Transaction.get": lambda p: p.within("txn", "get", p.key()),
         "Experiments.ready": lambda p: lambda: p.app("Experiments").ready(),
         "SharedCache.forget": forget,
-        **methods("Client.get leader queues", KV, KEY),
+        **methods("Client.get leader queues schedules", KV, KEY),
         **methods("Client.lease_info", KV, lambda p: p.lease().id),
         **methods("Typed.get", typed, KEY),
         **methods("Lock.locked", Program.lock),
@@ -320,6 +320,7 @@ ROWS = {
         **methods("Lease.keep_alive revoke", Program.lease),
         **methods("Queue.delete retry_dead delete_dead", Program.queue),
         **methods("Queue.cancel", Program.queue, 1),
+        **methods("Queue.unschedule", Program.queue, "s"),
         **methods("Job.ack release", Program.job),
         **methods("NearCache.delete", Program.near, KEY),
     },
@@ -384,6 +385,7 @@ EXEMPT = {
     "Client.from_env Client.batch Client.txn Client.watch Client.lock Client.queue Client.typed "
     "Client.namespace Limiter.start": "they make or start objects that have rows",
     "Client.fetch Batch.add Batch.settle Transaction.commit Lock.release": "they send what other rows send",
+    "Queue.schedule": "it sends `schedule_put`, and repeats it in the background if the store refuses writes",
     "Client.close Watch.close Live.close Limiter.close NearCache.close Experiments.close Queue.stop "
     "Typed.encode Typed.decode Limiter.check_here NearCache.peek NearCache.clear override_flags": "they "
     "need no answer from the store",

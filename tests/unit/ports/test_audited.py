@@ -21,7 +21,7 @@ ROUTES = {
     "programs do it all day": """
         lease_grant lease_keepalive lease_keepalive_many lease_revoke lock unlock lock_keepalive campaign
         resign election_keepalive queue_put queue_take queue_ack queue_release queue_keepalive evaluate
-        queue_put_many queue_turn
+        queue_put_many queue_turn schedule_put
         evaluate_all limit_check limit_peek limit_allowance""",
     "it continues a backup, whose beginning has a line": """
         backup_keepalive backup_release changes_cut changed_keys changed_leases changes_history

@@ -102,3 +102,13 @@ def test_a_queue_with_gaps_is_restored_from_level_9_on(run, cluster, new, tmp_pa
     with Client(*new.endpoints) as kv:
         queue = kv.queue("q")
         assert (queue.length(), [queue.take(wait=0).text for _ in "12"]) == (2, ["a", "c"])
+
+
+def test_a_backup_has_the_schedules(run, cluster, new, tmp_path):
+    with Client(*cluster.endpoints) as kv:
+        kv.queue("q").schedule("new-year", "v", cron="0 0 1 1 *", timezone="UTC")
+        [before] = kv.schedules()
+    assert run("backup", "create", str(tmp_path)).exit_code == 0
+    assert run("backup", "restore", str(tmp_path), "--endpoints", new.endpoints[0]).exit_code == 0
+    with Client(*new.endpoints) as kv:
+        assert [(each.name, each.next_slot) for each in kv.schedules()] == [("new-year", before.next_slot)]

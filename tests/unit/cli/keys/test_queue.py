@@ -1,7 +1,12 @@
 """kvctl queue."""
 
 import json
+import os
 
+import pytest
+
+from kvstore.client import Client
+from kvstore.client.blocking.driver import Driver
 from tests.unit.cli.conftest import Run
 
 
@@ -59,3 +64,37 @@ def test_waiting_items_are_listed_and_cancelled(run: Run) -> None:
     assert answer(run, "waiting", "q")["items"] == [
         {"id": ids[1], "deliveries": 0, "error": "", "value": "b"}
     ]
+
+
+def test_a_schedule_is_declared_listed_and_removed_and_left_out_of_an_export(run: Run) -> None:
+    done = run(
+        "queue", "schedule", "q", "new-year", "v", "--cron", "0 0 1 1 *", "--timezone", "UTC", "--once"
+    )
+    assert (done.exit_code, done.stdout) == (0, "")
+    [found] = answer(run, "schedules")["schedules"]
+    assert (found["name"], found["last_slot"], found["next_slot"][4:]) == (
+        "new-year",
+        None,
+        "-01-01T00:00:00Z",
+    )
+    assert "0 0 1 1 *" in run("queue", "schedules", "q", "-o", "table").stdout
+    done = run("export")
+    assert (done.stdout, "schedules are not exported" in done.stderr) == ("", True)
+    assert "either" in run("queue", "schedule", "q", "never", "v").stderr
+    assert [run("queue", "unschedule", "q", "new-year").exit_code for _ in "12"] == [0, 3]
+
+
+@pytest.mark.slow
+def test_a_schedule_prints_the_id_of_each_job_until_it_is_interrupted(run: Run, monkeypatch) -> None:
+    pause = Driver.pause
+
+    def until_two_jobs(driver: Driver, seconds: float) -> None:
+        with Client(*os.environ["KVCTL_ENDPOINTS"].split(",")) as kv:
+            if kv.queue("q").length() == 2:
+                raise KeyboardInterrupt
+        pause(driver, seconds)
+
+    monkeypatch.setattr(Driver, "pause", until_two_jobs)
+    printed = run("queue", "schedule", "q", "tick", "v", "--every", "1s").stdout.split()
+    assert printed == [str(each["id"]) for each in answer(run, "waiting", "q")["items"]]
+    assert len(printed) == 2

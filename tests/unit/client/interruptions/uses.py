@@ -135,6 +135,12 @@ async def use_queue_lists(p, own):
     await queue.cancel(1), await queue.retry_dead(), await queue.delete_dead(), await queue.delete()
 
 
+async def use_schedules(p, own):
+    queue = p.kv.queue(own)
+    await queue.schedule("s", "v", every="1h")
+    await p.kv.schedules(prefix=own), await queue.unschedule("s")
+
+
 async def use_jobs(p, own):
     queue = p.kv.queue(own, ttl=600)
     await queue.put_many(["1", "2"])

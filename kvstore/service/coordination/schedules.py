@@ -1,0 +1,125 @@
+"""Periodic jobs. No node has a timer for them: workers declare a schedule again whenever a slot is due.
+
+A declaration reads the schedule's record, which is an ordinary key in the shard of its queue. If a slot is
+due by this node's clock, one transaction advances the record and puts the job, provided that the record is
+unchanged. So of any number of declarations and retries, only one puts each slot. `slots.py` decides.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import Final, NamedTuple
+
+import msgspec
+
+from kvstore import levels
+from kvstore.errors import Conflict, InvalidArgument, NotFound
+from kvstore.reserved import SCHEDULES
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.service.coordination.queues import Queue, authorize, result_of
+from kvstore.service.coordination.slots import Record, Slots, Timing, record_in, time_text
+from kvstore.service.keys.scans import Freshness, KeyRange, Scan
+from kvstore.store import commands
+from kvstore.store.kv.ops import Delete
+from kvstore.store.kv.queries import GetNewest
+from kvstore.store.queues.layout import Layout, schedule_parts
+from kvstore.store.queues.ops import Append
+from kvstore.store.txn.ops import OPERATORS, REVISION, Compare, Txn, TxnResult
+
+NAME_CHARS_MAX: Final = 100
+LISTED_MAX: Final = 100
+AHEAD_S_MAX: Final = 60
+"""A schedule that is settled further ahead of a node's clock shows that one of the clocks is wrong."""
+_NAME: Final = re.compile(rb"[A-Za-z0-9][A-Za-z0-9._:@-]{0,%d}" % (NAME_CHARS_MAX - 1))
+
+
+class Schedule(NamedTuple):
+    queue: bytes
+    name: bytes
+    record: Record
+    due_in_ms: int
+    """Until the next slot. It is negative if that is overdue."""
+
+
+class Schedules:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    async def declare(
+        self, queue: Queue, name: bytes, timing: Timing, value: bytes, *, if_exists: bool
+    ) -> tuple[Schedule, int | None]:
+        """Create or change a schedule, and put its job if a slot is due. Return the schedule, and the id of
+        the job that this call has put. Raises: NotFound with `if_exists`; Conflict if a clock is wrong."""
+        key = _key_of(queue, name)
+        self._backend.view.features.require(levels.SCHEDULES, "a schedule")
+        # Refuse mistakes now, and not at the first slot.
+        first_s = timing.after(self._now_s())
+        queue.put_op(Slots(first_s, first_s).filled(value), 0, b"")
+        while True:
+            item = await queue.ask(GetNewest(key), queue.context.deadline)
+            stored, now_s = None if item is None else record_in(item.value or b""), self._now_s()
+            if stored is None and if_exists:
+                raise NotFound(f"the queue has no schedule {name.decode()!r}")
+            if stored is not None:
+                _check_clock(stored, now_s)
+            record, due = (stored or Record(timing, now_s)).declared(timing, now_s)
+            if record == stored:
+                return self._shown(queue.name, name, record), None
+            puts = [] if due is None else [queue.put_op(due.filled(value), 0, b"")]
+            done = await self._commit(queue, key, item.revision if item else 0, record, puts)
+            if done.succeeded:
+                item_id = Append.result_of(done.results[1]).item_id if puts else None
+                return self._shown(queue.name, name, record), item_id
+
+    async def _commit(
+        self, queue: Queue, key: bytes, revision: int, record: Record, puts: list[Append]
+    ) -> TxnResult:
+        unchanged = Compare(key, REVISION, OPERATORS["eq"], revision)
+        txn = Txn([unchanged], [commands.put(key, msgspec.json.encode(record)), *puts], [])
+        return result_of(await queue.write(txn, None, queue.context.deadline), Txn)
+
+    async def remove(self, queue: Queue, name: bytes) -> bool:
+        """Return whether the schedule existed. Its jobs stay in the queue."""
+        op = Delete(_key_of(queue, name), {})
+        return Delete.result_of((await queue.write_once(op)).first).deleted > 0
+
+    async def page(self, context: Context, prefix: bytes, cursor: bytes) -> tuple[list[Schedule], str | None]:
+        """Return a page of the schedules of all queues with this prefix, and the cursor of the next."""
+        authorize(context, prefix)
+        start = SCHEDULES + cursor + b"\x00" if cursor else b""
+        records = KeyRange.of(Layout(prefix).schedule(b"").removesuffix(b"}/"), start)
+        scan = Scan(self._backend, context, records, Freshness(), (), None, keys_only=False)
+        rows = await scan.page(LISTED_MAX)
+        found = [
+            self._shown(*schedule_parts(row.key), record)
+            for row in rows
+            if (record := record_in(row.value or b""))
+        ]
+        return found, rows[-1].key[len(SCHEDULES) :].decode(errors="replace") if scan.has_more else None
+
+    def _shown(self, queue: bytes, name: bytes, record: Record) -> Schedule:
+        due_in_s = record.next_slot_s - self._backend.runtime.wall_s()
+        return Schedule(queue, name, record, math.ceil(due_in_s * 1000))
+
+    def _now_s(self) -> int:
+        return max(0, int(self._backend.runtime.wall_s()))
+
+
+def _key_of(queue: Queue, name: bytes) -> bytes:
+    if not _NAME.fullmatch(name):
+        raise InvalidArgument(
+            f"a schedule's name is a letter or digit and up to {NAME_CHARS_MAX - 1} more of "
+            "A-Z a-z 0-9 . _ : @ -"
+        )
+    return queue.keys.schedule(name)
+
+
+def _check_clock(record: Record, now_s: int) -> None:
+    if record.settled_s > now_s + AHEAD_S_MAX:
+        raise Conflict(
+            f"the schedule is done up to {time_text(record.settled_s)}, but this node's clock says "
+            f"{time_text(now_s)}: set the clocks of the nodes. If one was ahead, then remove the schedule "
+            "and declare it again"
+        )
