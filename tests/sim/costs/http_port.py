@@ -76,6 +76,9 @@ ROWS = {
         "queue_put": lambda h: h("queue_put", "q", body=b"v"),
         "queue_put_many": lambda h: h("queue_put_many", "q", body={"items": [{"value": "v"}] * 2}),
         "queue_cancel": lambda h: h("queue_cancel", "q", id=h.take().partition("-")[0]),
+        "queue_cancel of a waiting item": lambda h: h(
+            "queue_cancel", "q", id=h("queue_put", "q", body=b"v")["id"]
+        ),
         "queue_delayed": lambda h: (h("queue_put", "q", body=b"v", delay="1h"), h("queue_delayed", "q")),
         "schedule_put": lambda h: h("schedule_put", "q", "s", body=SCHEDULE),
         "schedule_list": lambda h: (h("schedule_put", "q", "s", body=SCHEDULE), h("schedule_list")),

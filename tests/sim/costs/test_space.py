@@ -67,10 +67,17 @@ class Http(http_port.Caller):
         self.apply("put", NAMES, value=VALUE, **options)
         return NAMES
 
+    def waiting(self):
+        return [self("queue_put", "q", body=item.encode())["id"] for item in ITEMS]
+
     def jobs(self, **options):
-        for item in ITEMS:
-            self("queue_put", "q", body=item.encode())
-        return [self.take(**options) for _ in ITEMS]
+        return [self.take(**options) for _ in self.waiting()]
+
+    def schedules(self):
+        names = [f"{number:0100}" for number in range(20 * COUNT)]
+        for name in names:
+            self("schedule_put", "q", name, body={"every": "1h", "value": "v"})
+        return names
 
     def claims(self, take, ttl="1h"):
         return [(name, self(take, name, body={"ttl": ttl, "value": VALUE})["token"]) for name in NAMES]
@@ -129,16 +136,10 @@ ROWS = {
         "queue_ack": lambda h: [h("queue_ack", "q", token) for token in h.jobs()],
         "queue_turn": lambda h: h("queue_turn", "q", body=HOUR | {"ack": h.jobs()}),
         "queue_cancel": lambda h: [h("queue_cancel", "q", id=each.partition("-")[0]) for each in h.jobs()],
-        "schedule_delete": lambda h: (
-            [
-                (
-                    h("schedule_put", "q", name, body={"every": "1h", "value": "v"}),
-                    h("schedule_delete", "q", name),
-                )
-                for name in map(str, range(len(h.jobs())))
-            ]
-            + [h("queue_delete", "q")]
-        ),
+        "queue_cancel of waiting items": lambda h: [
+            h("queue_cancel", "q", id=each) for each in h.waiting()[::-1]
+        ],
+        "schedule_delete": lambda h: [h("schedule_delete", "q", name) for name in h.schedules()],
         "queue_delete": lambda h: (h.jobs(), h("queue_delete", "q")),
         "queue_discard": lambda h: (
             [h("queue_release", "q", token) for token in h.jobs(max_deliveries=1)],

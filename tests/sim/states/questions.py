@@ -38,7 +38,7 @@ FIELDS = {
     **dict.fromkeys(("if_revision", "revision", "lag_ms", "ordinal"), 1),
     **dict.fromkeys(("key", "tier"), "row"),
     "content_type": "text/plain",
-    **dict.fromkeys(("if_absent", "prev", "ordered"), True),
+    **dict.fromkeys(("if_absent", "prev", "ordered", "if_exists"), True),
     "ttl": "1h",
     "ip": "192.0.2.1",
     "endpoint": "/row",
@@ -47,8 +47,8 @@ FIELDS = {
 }
 """A value for each optional field of a body."""
 FIELDS_LEFT_OUT = {
-    "then value wait ack take user policy wanted checks": "rows have them",
-    "value_b64 id limits name subject": "they stand in for a field that a row has, or that the node draws",
+    "then value wait ack take user policy wanted checks every": "rows have them",
+    "value_b64 id limits name subject cron timezone": "they stand in for a field that a row has, or that the node draws",
     "shards format skip ahead since after at pins": "clients fill them in from earlier answers",
     "user_put quota_put limit_policy_put cache_put experiment_put": "the body is stored as one record",
     "cluster_set node_add": "they change the cluster's shape",
