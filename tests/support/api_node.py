@@ -431,6 +431,12 @@ class StubCluster:
     def epoch(self) -> int:
         return self.current_epoch
 
+    @property
+    def features(self) -> Features:
+        features = Features()
+        features.rise(self.level)
+        return features
+
     def feature_level(self) -> int:
         return self.level
 

@@ -187,6 +187,7 @@ CASES: dict[str, Case] = {
         lambda s, c: s.txns.run(c, [], [], [s.queues.acknowledge_op(c, b"app", "1-" + "00" * 12)]),
     ),
     "queues.page": Case("queue app", lambda s, c: s.queues.page(c, b"app", b"")),
+    "schedules.page": Case("queue app", lambda s, c: s.schedules.page(c, b"app", b"")),
     "backups.begin": Case("backup", lambda s, c: s.backups.begin(c)),
     "backups.keep_alive": Case("backup", lambda s, c: s.backups.keep_alive(c, SHARD, 0)),
     "backups.release": Case("backup", lambda s, c: s.backups.release(c, SHARD, b"backup")),
