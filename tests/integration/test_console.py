@@ -136,7 +136,8 @@ def test_the_overview_has_the_checks_of_doctor_and_the_load_of_other_nodes(page,
     page.goto("#/overview")
     expect(page.locator(".map .leader")).to_have_count(5)
     doctor = {each["check"] for each in json.loads(kvctl(cluster, "doctor", "-o", "json").stdout)["checks"]}
-    assert {*page.locator(".checks b, .findings b").all_inner_texts()} == doctor - {"patterns", "experiments"}
+    only_in_kvctl = {"patterns", "experiments", "authentication", "backup"}
+    assert {*page.locator(".checks b, .findings b").all_inner_texts()} == doctor - only_in_kvctl
     expect(page.locator("main")).not_to_contain_text("not checked")
     rate = page.get_by_role("region", name="Operations").locator(".now b")
     cluster.wait_until(lambda: put(api, b"load", b"") and rate.inner_text() != "0", 60, "a rate above 0")
@@ -561,17 +562,15 @@ def test_a_draft_is_not_lost_without_a_question(page, api):
 
 
 @pytest.mark.parametrize("balancer", [nginx, haproxy])
-def test_behind_a_balancer_every_name_can_read_and_a_private_one_can_write(
+def test_behind_a_balancer_a_public_name_is_refused_and_a_private_one_can_write(
     page, cluster, api, balancer, tmp_path
 ):
     put(api, b"balanced", b"first")
     with balancer([cluster.url(name).partition("//")[2] for name in cluster.names], tmp_path) as port:
         page.goto(f"http://kv.example:{port}/ui/#/tokens")
+        expect(page.locator("body")).to_contain_text("browser_hosts")
+        page.goto(f"http://balancer:{port}/ui/#/tokens")
         shows(page, "billing")
-        page.goto(f"http://kv.example:{port}/ui/#/key?key=balanced")
-        edit(page, "first")
-        press(page, "Save")
-        expect(page.get_by_role("dialog")).to_contain_text("or use TLS or authentication")
         page.goto(f"http://balancer:{port}/ui/#/key?key=balanced")
         edit(page, "second")
         save(page)
@@ -684,18 +683,16 @@ def test_a_revision_above_2_to_the_53_is_shown_and_sent_exactly(page):
     assert [op["if_revision"] for op in ops if op["op"] == "put"] == [revision]
 
 
-def test_checks_evaluations_and_entries_can_be_tried(page, cluster):
+def test_checks_evaluations_and_entries_can_be_tried(page):
     outcome = page.get_by_role("status")
     page.goto("#/key?key=_limits/logins")
     shows(page, "Only kvctl limit apply")
-    # These two only read, so they work under any name.
-    named = cluster.url("n1", "/ui/").replace("127.0.0.1", "kv.example")
-    page.goto(f"{named}#/caches")
+    page.goto("#/caches")
     page.get_by_label("Cache", exact=True).fill("html")
     page.get_by_label("Key").fill("home")
     press(page, "Look up")
     expect(outcome).to_contain_text("<h1>Home</h1>")
-    page.goto(f"{named}#/experiments")
+    page.goto("#/experiments")
     page.get_by_label("User").fill("ann")
     press(page, "Evaluate")
     expect(outcome).to_contain_text("buttongreen#0a0")
