@@ -104,6 +104,7 @@ node.disk.layouts: INDEXED_KEYS_MIN
 node.disk.overdue: LOOK_S_MIN LOOK_S_MAX
 node.disk.reclaim: RUNS_MAX
 node.disk.manual_compaction: DELETED_SHARE_MIN TABLET_BYTES_MIN REST_S_MIN
+node.flow.write_queue: ESTIMATE_S_MAX
 node.health: DETAIL_CHARS_MAX
 node.safety: LAG_ENTRIES_MAX
 node.leases.ends: SLICE_MIN GENERATIONS_MAX BACK_OFF_MAX_S

@@ -25,6 +25,8 @@ WORK_S: Final = 0.2
 """A leader keeps as much in its log as it applies in this time."""
 LOG_BYTES_MAX: Final = 2 << 20
 """It keeps at most an equal share of this, plus one write, because links and disks may be the bottleneck."""
+ESTIMATE_S_MAX: Final = 1.0
+"""Estimates are several times too high while a burst arrives. A write with more time waits to find out."""
 
 
 class WriteQueue:
@@ -37,8 +39,6 @@ class WriteQueue:
         self.passed_bytes = 0
         """The size of the exempt writes that have passed. Queued writes of that size may enter a full log
         too, or exempt writes could keep them waiting for ever."""
-        self.began_at, self.moved_bytes = 0.0, 0
-        """Since when writes have waited without a break, and how much has entered the log since."""
         self.run_s = 0.0
         """How long a recent write took from leaving the queue to its answer."""
         self._timed: tuple[WriteCall, float] | None = None
@@ -95,14 +95,13 @@ class WriteQueues:
             queue.passed_bytes += size if queue.waiting else 0
             return False
         call.queued_at = self._host.runtime.now()
-        if not queue.waiting:
-            queue.began_at, queue.moved_bytes = call.queued_at, 0
-        # The wait at the queue's speed so far, only for large writes. Small ones get cheaper as more wait.
-        wait_s = (call.queued_at - queue.began_at) * queue.byte_count / (queue.moved_bytes + LOG_BYTES_MAX)
+        # An estimate of the wait, only for large writes. Small ones get cheaper as more of them wait.
+        round_count = queue.byte_count / max(1, queue.log_bytes, self._log_bytes_max(queue))
+        wait_s = round_count * min(queue.run_s or WORK_S, WORK_S) if size > LARGE_BYTES else 0.0
         if len(queue.waiting) >= limits.queue_ops_max or queue.byte_count + size > limits.waiting_bytes_max:
             detail = f"{len(queue.waiting)} writes with {queue.byte_count} bytes wait for shard {call.shard}"
             self._refuse(call, Overloaded(detail, retry_after=1))
-        elif rules.has_waited_too_long(call, call.queued_at + (wait_s if size > LARGE_BYTES else 0), 0.0):
+        elif rules.has_waited_too_long(call, call.queued_at + min(wait_s, ESTIMATE_S_MAX), 0.0):
             self._refuse(call, rules.overloaded(call.shard))
         else:
             queue.waiting.append(call)
@@ -149,7 +148,6 @@ class WriteQueues:
             elif rules.has_waited_too_long(call := queue.pop(now), now, queue.run_s):
                 self._refuse(call, rules.overloaded(call.shard))
             else:
-                queue.moved_bytes += len(call.command)
                 self._host.propose(queue.replica, call, has_waited=True)
 
     def _queue_of(self, replica: Replica) -> WriteQueue:

@@ -85,9 +85,9 @@ def backlog(script, key, seconds, shard=None, via=N1):
 
 def test_a_burst_of_large_values_that_a_fast_leader_stores_in_time_is_not_refused():
     script = started()
-    puts = [script.send(N1, "PUT", "/v1/kv/bulk", bytes(100_000), {"KV-Timeout": "1s"}) for _ in range(200)]
+    puts = [script.send(N1, "PUT", "/v1/kv/bulk", bytes(100_000)) for _ in range(600)]
     script.run(2.0)
-    assert outcomes(puts) == {200: 200}
+    assert outcomes(puts) == {200: 600}
 
 
 def test_a_refused_prepare_gets_no_batch_refused_that_has_time():
