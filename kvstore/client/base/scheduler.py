@@ -45,7 +45,8 @@ class Scheduler:
         try:
             yield from self._declare(limit_s)
         except KvError as error:
-            if not (is_unwritable(error) or isinstance(error, QuotaExceeded | Conflict)):
+            self._is_created = isinstance(error, QuotaExceeded | Conflict)  # Only a stored one gets these.
+            if not (self._is_created or is_unwritable(error)):
                 raise
             self._on_failure(error)
 

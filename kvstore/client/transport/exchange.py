@@ -48,6 +48,8 @@ CLIENT_CLOSED = "client-closed"
 """The field `reason` of the error with which such a call ends."""
 SLOW_NAME = Failure(Fault.NOT_SENT, "the look-up of its name takes too long")
 """The look-up goes on, so a later attempt may get through."""
+UNSHARED = Failure(Fault.NOT_SENT, "the shared request was refused")
+"""Nothing was executed, and the node is not at fault."""
 QUIET = Failure(Fault.TIMED_OUT, "the request is still open")
 OVERDUE = Failure(Fault.TIMED_OUT, "although the node answers probes")
 REJECTED = Failure(Fault.LOST, "at some time since the last call")

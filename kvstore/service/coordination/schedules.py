@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from kvstore import levels
+from kvstore.base.runtime.turns import Slices
 from kvstore.errors import Conflict, InvalidArgument, NotFound
 from kvstore.reserved import SCHEDULES
 from kvstore.service.backend import Backend
@@ -56,6 +57,7 @@ class Schedules:
         self._backend.view.features.require(levels.SCHEDULES, "a schedule")
         # Refuse mistakes now, and not at the first slot.
         first_s = timing.after(self._now_s())
+        queue.put_op(value, 0, b"")  # Filling a value that is far too large would take long.
         queue.put_op(Slots(first_s, first_s).filled(value), 0, b"")
         while True:
             item = await queue.ask(GetNewest(key), queue.context.deadline)
@@ -92,11 +94,11 @@ class Schedules:
         records = KeyRange.of(Layout(prefix).schedule(b"").removesuffix(b"}/"), start)
         scan = Scan(self._backend, context, records, Freshness(), (), None, keys_only=False)
         rows = await scan.page(LISTED_MAX)
-        found = [
-            self._shown(*schedule_parts(row.key), record)
-            for row in rows
-            if (record := record_in(row.value or b""))
-        ]
+        found, slices = [], Slices(self._backend.turns)
+        for row in rows:
+            await slices.pause()  # A rare cron expression takes milliseconds.
+            if record := record_in(row.value or b""):
+                found.append(self._shown(*schedule_parts(row.key), record))
         return found, rows[-1].key[len(SCHEDULES) :].decode(errors="replace") if scan.has_more else None
 
     def _shown(self, queue: bytes, name: bytes, record: Record) -> Schedule:

@@ -24,6 +24,9 @@ CRON_CHARS_MAX: Final = 200
 LOOK_BACK_S: Final = 60
 """A timing that replaces another also gets its own slots of this many past seconds. So two timings that take
 turns during a deploy both get all their slots, and a new nightly job does not run for the last night."""
+_ODD_ZONES: Final = frozenset({"Australia/LHI", "Australia/Lord_Howe", "NZ-CHAT", "Pacific/Chatham"})
+"""Their clocks do not change by a whole hour at a full hour. If an expression follows the real time there,
+cronsim loses slots or never returns."""
 
 _Time = Annotated[int, msgspec.Meta(ge=0, lt=2**37)]
 
@@ -52,6 +55,8 @@ class Timing(msgspec.Struct, frozen=True, omit_defaults=True):
                 f"`cron` must have five fields in at most {CRON_CHARS_MAX} characters: minute, hour, day of "
                 "the month, month and day of the week. For seconds, use `every`"
             )
+        elif self.timezone in _ODD_ZONES and any(each.startswith("*") for each in self.cron.split()[:2]):
+            raise InvalidArgument(f"in {self.timezone}, the minute and hour of `cron` must not begin with *")
 
     def after(self, time_s: int) -> int:
         """Return the first slot after this time. Raises: InvalidArgument for a wrong cron expression."""
@@ -60,7 +65,7 @@ class Timing(msgspec.Struct, frozen=True, omit_defaults=True):
         assert self.cron is not None, "checked at its creation"
         try:
             # Within an hour that daylight saving repeats, the first matches may be in the past.
-            for match in CronSim(self.cron, datetime.fromtimestamp(time_s, ZoneInfo(self.timezone or ""))):
+            for match in CronSim(self.cron, datetime.fromtimestamp(time_s, _zone(self.timezone))):
                 if (slot_s := int(match.timestamp())) > time_s:
                     return slot_s
         except CronSimError as error:
@@ -126,6 +131,13 @@ def record_in(value: bytes) -> Record | None:
 
 def time_text(time_s: int) -> str:
     return datetime.fromtimestamp(time_s, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+@cache
+def _zone(name: str) -> ZoneInfo:
+    """The rules come from the package, because those of the nodes' systems may differ."""
+    with files("tzdata").joinpath(f"zoneinfo/{name}").open("rb") as rules:
+        return ZoneInfo.from_file(rules, name)
 
 
 @cache

@@ -249,6 +249,26 @@ def test_a_read_says_the_same_alone_and_with_others(kind: str, cluster: LiveClus
         assert (alone, alone.content_type) == (shared, shared.content_type)
 
 
+async def test_a_cancelled_call_is_not_sent_alone_after_its_shared_request_is_refused() -> None:
+    is_cancelled = threading.Event()
+
+    def refuse(seen: Seen) -> Answer | None:
+        return problem(429, "overloaded") if seen.target == "/v1/requests" and is_cancelled.wait(20) else None
+
+    with LiveCluster(1) as cluster:
+        async with AsyncClient(*cluster.endpoints, timeout=60.0) as client:
+            await client.get("routes")
+            cluster.before = refuse
+            keys = [cluster.key_of_shard(shard) for shard in (0, 1)]
+            cancelled, other = (asyncio.create_task(client.put(key, "v")) for key in keys)
+            while not cluster.requests("POST", "/v1/requests"):
+                await asyncio.sleep(0)
+            cancelled.cancel()
+            is_cancelled.set()
+            await other
+        assert [*cluster.keys] == keys[1:]
+
+
 async def test_a_cancelled_batch_is_not_retried(cluster: LiveCluster) -> None:
     cluster.before = lambda seen: problem(429, "overloaded") if seen.target == "/v1/batch" else None
 

@@ -73,9 +73,16 @@ def test_a_removal_holds_against_a_running_worker_until_another_declares_it(kv, 
     until(lambda: kv.schedules()[0].every_s == 3600)
 
 
-@pytest.mark.parametrize("code", ["quota-exceeded", "disk-full"])
-def test_a_worker_starts_while_the_store_refuses_and_declares_later(kv, cluster, caplog, code):
-    cluster.before = lambda seen: problem(507, code) if seen.method == "PUT" else None
+def test_a_removal_holds_against_a_worker_that_started_at_a_full_quota(kv, cluster):
+    cluster.before = lambda seen: problem(507, "quota-exceeded") if seen.method == "PUT" else None
+    kv.queue("q").schedule("tick", "v", every="1h")
+    cluster.before = lambda seen: None
+    wait_for_declarations(cluster)
+    assert kv.schedules() == []
+
+
+def test_a_worker_starts_while_the_store_refuses_and_declares_later(kv, cluster, caplog):
+    cluster.before = lambda seen: problem(507, "disk-full") if seen.method == "PUT" else None
     kv.queue("q").schedule("tick", "v", every="1h")
     wait_for_declarations(cluster)
     assert (kv.schedules(), caplog.text.count("the schedule 'tick' of queue 'q' puts no job")) == ([], 1)

@@ -101,3 +101,13 @@ def test_a_record_keeps_its_bytes_and_other_values_are_no_record():
     assert record_in(b'{"timing":{"every_s":2},"settled_s":7}') == Record(Timing(every_s=2), 7)
     for value in (b"\xff", b"[]", stored.replace(b"UTC", b"Mars"), stored.replace(b"3", b"33")):
         assert record_in(value) is None
+
+
+@pytest.mark.parametrize("zone", ["Pacific/Chatham", "NZ-CHAT", "Australia/Lord_Howe", "Australia/LHI"])
+@pytest.mark.parametrize("cron", ["*/15 3 * * *", "50 */3 * * *"])
+def test_an_expression_that_the_library_cannot_follow_through_a_change_of_the_clocks_is_refused(zone, cron):
+    with pytest.raises(InvalidArgument, match="must not begin with"):
+        Timing(cron=cron, timezone=zone)
+    assert Timing(cron="15 3 * * *", timezone=zone).after(at("2027-04-03T12:00:00")) < at(
+        "2027-04-04T00:00:00"
+    )

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from kvstore.client import api_calls, op
 from kvstore.client.results import PutResult
-from kvstore.client.transport.exchange import Event, Fault
+from kvstore.client.transport.exchange import QUIET, Event, Fault
 from kvstore.client.transport.plan import (
     ATTEMPT_S_MIN,
     BACKOFF_S_MAX,
@@ -467,6 +467,20 @@ def test_a_refused_write_may_wait_longer_and_longer_in_the_queue() -> None:
         script.problem(429, "overloaded", headers={"retry_after": "1"})
         script.wake()
     assert timeouts == ["900ms", "3600ms", "14400ms"]
+
+
+def test_a_refused_write_leaves_a_node_that_then_hangs() -> None:
+    script = put()
+    hung = script.send.address
+    script.problem(429, "overloaded", headers={"retry_after": "1"})
+    script.wake()
+    while script.send.address == hung:
+        if (pending := script.send.pending) is None:
+            script.time_out()
+        else:
+            script.now += pending.quiet_s
+            script._step(Event(script.now, script.rng, failure=QUIET))
+    assert script.now == pytest.approx(1 + 2.25, abs=0.01)
 
 
 @pytest.mark.slow
