@@ -104,6 +104,7 @@ def vouch(directory: Path) -> list[str]:
 @pytest.mark.parametrize("cores", [None, 2])
 def test_a_moved_directory_waits_for_a_dead_peer_until_the_operator_vouches(tmp_path: Path, cores) -> None:
     with cloned(tmp_path, cores, nodes=()) as (cluster, _):
+        until(lambda: cluster.get("n3", "/readyz"), LIMIT_S)  # It can know its leaders while it still waits.
         assert set(vouch(cluster.data["n3"])) == {"did not wait"}
         cluster.kill("n1")
         cluster.kill("n3")

@@ -791,7 +791,7 @@ def test_a_restricted_token_signs_in_and_is_told_the_missing_grant(page, cluster
             "keys?prefix=orders/": "read orders/",
             "keys?prefix=_etcd/{etcd}/": "etcd-read",
             "redis": "redis 0",
-            "leases": "admin",
+            "leases": "backup",
             "locks": "lock",
             "policies": "limit",
         }

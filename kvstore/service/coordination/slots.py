@@ -14,6 +14,7 @@ from typing import Annotated, Final, NamedTuple
 from zoneinfo import ZoneInfo
 
 import msgspec
+import tzdata  # type: ignore[import-untyped]
 from cronsim import CronSim, CronSimError
 
 from kvstore.errors import InvalidArgument
@@ -136,11 +137,11 @@ def time_text(time_s: int) -> str:
 @cache
 def _zone(name: str) -> ZoneInfo:
     """The rules come from the package, because those of the nodes' systems may differ."""
-    with files("tzdata").joinpath(f"zoneinfo/{name}").open("rb") as rules:
+    with files(tzdata).joinpath(f"zoneinfo/{name}").open("rb") as rules:
         return ZoneInfo.from_file(rules, name)
 
 
 @cache
 def _zone_names() -> frozenset[str]:
     """`ZoneInfo` alone also takes names like `localtime`, whose meaning differs between nodes."""
-    return frozenset(files("tzdata").joinpath("zones").read_text().split())
+    return frozenset(files(tzdata).joinpath("zones").read_text().split())

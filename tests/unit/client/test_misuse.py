@@ -160,7 +160,7 @@ ROWS = {
     "Queue.put": Row(lambda queue: queue.put(""), True, True, CLOSED),
     "Queue.put_many": Row(lambda queue: queue.put_many(["", ""]), True, True, CLOSED),
     "Queue.running": Row(lambda queue: queue.running(), False, False, CLOSED),
-    "Queue.waiting": Row(lambda queue: queue.waiting(), False, False, CLOSED),
+    "Queue.waiting": Row(lambda queue: queue.waiting(), True, True, CLOSED),
     "Queue.delayed": Row(lambda queue: queue.delayed(), False, False, CLOSED),
     "Queue.cancel": Row(lambda queue: queue.cancel(0), False, False, CLOSED),
     "Queue.schedule": Row(lambda queue: queue.schedule("s", "", every="1h"), False, False, CLOSED),
