@@ -4,6 +4,7 @@ import json
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 
 from chaos.targets.local import LocalCluster
 from kvstore.node.boot import refusal
+from kvstore.node.rollback import rejoining
 from tests.support.processes import patch_new_processes, until
 
 pytestmark = pytest.mark.slow
@@ -104,7 +106,7 @@ def vouch(directory: Path) -> list[str]:
 @pytest.mark.parametrize("cores", [None, 2])
 def test_a_moved_directory_waits_for_a_dead_peer_until_the_operator_vouches(tmp_path: Path, cores) -> None:
     with cloned(tmp_path, cores, nodes=()) as (cluster, _):
-        until(lambda: cluster.get("n3", "/readyz"), LIMIT_S)  # It can know its leaders while it still waits.
+        time.sleep(rejoining.PATIENCE_S + rejoining.PERIOD_S)  # So long after its start, it takes the word.
         assert set(vouch(cluster.data["n3"])) == {"did not wait"}
         cluster.kill("n1")
         cluster.kill("n3")
