@@ -106,7 +106,8 @@ def vouch(directory: Path) -> list[str]:
 @pytest.mark.parametrize("cores", [None, 2])
 def test_a_moved_directory_waits_for_a_dead_peer_until_the_operator_vouches(tmp_path: Path, cores) -> None:
     with cloned(tmp_path, cores, nodes=()) as (cluster, _):
-        time.sleep(rejoining.PATIENCE_S + rejoining.PERIOD_S)  # So long after its start, it takes the word.
+        # For this long after its start, a node accepts `vouch` even if it does not wait.
+        time.sleep(rejoining.PATIENCE_S + rejoining.PERIOD_S)
         assert set(vouch(cluster.data["n3"])) == {"did not wait"}
         cluster.kill("n1")
         cluster.kill("n3")

@@ -131,6 +131,6 @@ def _shown(schedule: Schedule) -> ScheduleState:
         cron=timing.cron,
         timezone=timing.timezone,
         last_slot=None if record.last_slot_s is None else time_text(record.last_slot_s),
-        next_slot=time_text(record.next_slot_s),
+        next_slot=time_text(schedule.next_slot_s),
         due_in_ms=schedule.due_in_ms,
     )

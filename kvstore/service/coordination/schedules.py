@@ -40,6 +40,7 @@ class Schedule(NamedTuple):
     queue: bytes
     name: bytes
     record: Record
+    next_slot_s: int
     due_in_ms: int
     """Until the next slot. It is negative if that is overdue."""
 
@@ -102,8 +103,9 @@ class Schedules:
         return found, rows[-1].key[len(SCHEDULES) :].decode(errors="replace") if scan.has_more else None
 
     def _shown(self, queue: bytes, name: bytes, record: Record) -> Schedule:
-        due_in_s = record.next_slot_s - self._backend.runtime.wall_s()
-        return Schedule(queue, name, record, math.ceil(due_in_s * 1000))
+        next_slot_s = record.next_slot_s
+        due_in_s = next_slot_s - self._backend.runtime.wall_s()
+        return Schedule(queue, name, record, next_slot_s, math.ceil(due_in_s * 1000))
 
     def _now_s(self) -> int:
         return max(0, int(self._backend.runtime.wall_s()))
