@@ -1,14 +1,14 @@
 # Runs a node, or the API gateway if the entrypoint is kvgateway.
 # Build: docker build -t kvstore .   Run three nodes: docker compose up -d
-FROM python:3.11-slim-bookworm AS build
+FROM python:3.14-slim-bookworm AS build
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY kvstore kvstore
 RUN python -m venv /opt/kvstore \
  && /opt/kvstore/bin/pip install --no-cache-dir --disable-pip-version-check . \
- && /opt/kvstore/bin/pip uninstall --yes --quiet pip setuptools
+ && /opt/kvstore/bin/pip uninstall --yes --quiet pip
 
-FROM python:3.11-slim-bookworm
+FROM python:3.14-slim-bookworm
 # A fixed uid, so that a volume written by one image is readable by the next.
 RUN groupadd --gid 10001 kvstore \
  && useradd --uid 10001 --gid kvstore --no-create-home --home-dir /data --shell /usr/sbin/nologin kvstore \

@@ -1,8 +1,17 @@
 # Makes the virtual environment of .ci/run and .ci/long, and has the functions that install what tests need.
-python=${PYTHON:-python3}
 venv=${KVSTORE_CI_VENV:-.venv-ci}
-"$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "ci: needs Python 3.11 or newer" >&2; exit 2; }
-python=$("$python" -c 'import sys; print(sys.executable)')
+
+# python_of VERSION: prints the path of that Python. Takes it from conda-forge, unless the machine has it.
+python_of() {
+  PYENV_VERSION=$1 "python$1" -c 'import sys; print(sys.executable)' 2>/dev/null && return
+  command -v micromamba >/dev/null || { echo "ci: needs python$1 or micromamba" >&2; return 2; }
+  local home
+  home=$(realpath -m "$venv-python$1")
+  [[ -x $home/bin/python ]] || micromamba create -qy -p "$home" -c conda-forge "python=$1" >&2
+  echo "$home/bin/python"
+}
+
+python=${PYTHON:-$(python_of "$(<.python-version)")}
 
 # Programs that tests need, each with its Debian package.
 programs=(
@@ -21,7 +30,7 @@ programs=(
   systemd-analyze:systemd
 )
 
-newest=3.14
+newest=3.15
 helm=helm.sh/helm/v4/cmd/helm@v4.3.2
 actionlint=github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
 
@@ -95,9 +104,8 @@ run_tests() {
 }
 
 install_lowest() {
-  # Without pkg_resources, google-crc32c 1.5 falls back on pure Python.
   python .ci/lowest.py >"$venv/lowest.txt" &&
-    install "$venv-lowest" --requirement "$venv/lowest.txt" 'setuptools<80' -e .
+    install "$venv-lowest" --requirement "$venv/lowest.txt" -e .
 }
 
 # test_lowest ARGUMENTS...: runs tests with the lowest allowed version of each dependency.
@@ -105,20 +113,18 @@ test_lowest() {
   keep_logs --basetemp "$venv-lowest/bin/python" -m pytest "$@"
 }
 
-# Takes the newest supported Python from conda-forge, unless the machine has it.
+# The clients also run on the newest Python. The server's storage library has no build for it, so the package
+# itself is not installed.
 install_newest() {
-  local python
-  if ! python=$("python$newest" -c 'import sys; print(sys.executable)' 2>/dev/null); then
-    command -v micromamba >/dev/null || { echo "ci: needs python$newest or micromamba" >&2; return 2; }
-    python=$(realpath -m "$venv-newest-python")/bin/python
-    [[ -x $python ]] || micromamba create -qy -p "${python%/bin/python}" -c conda-forge "python=$newest"
-  fi
-  install "$venv-newest" -e '.[dev]'
+  local newest_python
+  newest_python=$(python_of "$newest") &&
+    python .ci/lowest.py | sed '/^rocksdict/d; s/==/>=/' >"$venv/newest.txt" &&
+    python=$newest_python install "$venv-newest" --requirement "$venv/newest.txt"
 }
 
-# test_newest ARGUMENTS...: runs tests with the newest supported Python.
+# test_newest ARGUMENTS...: runs tests with the newest Python.
 test_newest() {
-  keep_logs --basetemp "$venv-newest/bin/python" -m pytest "$@"
+  PYTHONPATH=$PWD keep_logs --basetemp "$venv-newest/bin/python" -m pytest -p kvstore.testing.plugin "$@"
 }
 
 install_for_tests() {

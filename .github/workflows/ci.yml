@@ -17,8 +17,8 @@ jobs:
       image: debian:12
       options: --privileged --init --volume /dev:/dev
     steps:
-      - run: apt-get update -qq && apt-get install -y -qq ca-certificates git python3-venv
-      # .ci/run takes the newest Python from conda-forge.
+      - run: apt-get update -qq && apt-get install -y -qq ca-certificates git python3
+      # .ci/run takes its Pythons from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
@@ -48,7 +48,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: pip install . pytest pytest-asyncio pytest-timeout
       - run: pytest --noconftest tests/unit/cli/test_windows.py
       - if: runner.os == 'macOS'

@@ -27,7 +27,7 @@ jobs:
       image: debian:12
       options: --privileged --init --volume /dev:/dev
     steps:
-      - run: apt-get update -qq && apt-get install -y -qq ca-certificates git python3-venv
+      - run: apt-get update -qq && apt-get install -y -qq ca-certificates git python3
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0

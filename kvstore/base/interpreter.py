@@ -10,7 +10,7 @@ _PGO_OPTIONS: Final = ("--enable-optimizations", "-fprofile-use", "-fprofile-ins
 
 
 def describe() -> str:
-    """The implementation and its version, such as `CPython 3.11.7`."""
+    """The implementation and its version, such as `CPython 3.14.8`."""
     return f"{platform.python_implementation()} {platform.python_version()}"
 
 

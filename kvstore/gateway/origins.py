@@ -39,7 +39,7 @@ def _expression(origin: str) -> str:
 def _short_ipv6(host: str) -> str:
     address = IPv6Address(host[1:-1])
     if (mapped := address.ipv4_mapped) is not None:
-        # Python 3.13 writes an IPv4-mapped address with dots, but browsers use hexadecimal.
+        # Python writes an IPv4-mapped address with dots, but browsers use hexadecimal.
         return f"[::ffff:{int(mapped) >> 16:x}:{int(mapped) & 0xFFFF:x}]"
     return f"[{address}]"
 

@@ -33,7 +33,6 @@ def imported() -> set[str]:
             elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
                 modules.add(node.module.partition(".")[0])
     known = packages_distributions()
-    modules.discard("annotationlib")  # standard from Python 3.14 on
     return {plain(known[module][0]) for module in modules - set(sys.stdlib_module_names) - {"kvstore"}}
 
 

@@ -21,22 +21,11 @@ def sample_stacks() -> dict[str, int]:
     counts = Counter[str]()
     for _ in range(SAMPLE_COUNT):
         names = {thread.ident: thread.name for thread in threading.enumerate()}
-        for ident, frame in _current_frames().items():
+        for ident, frame in sys._current_frames().items():
             if ident != threading.get_ident():
                 counts[";".join([names.get(ident, "unnamed"), *_places(frame)])] += 1
         time.sleep(PAUSE_S)
     return dict(counts.most_common())
-
-
-def _current_frames() -> dict[int, FrameType]:
-    # Python 3.11 can deadlock if it collects garbage inside this call.
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        return sys._current_frames()
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 def _places(frame: FrameType | None) -> list[str]:

@@ -38,21 +38,13 @@ else:
 
 
 def _marked_copy(function: Any) -> Any:
-    """Copy a function and those that it wraps, and mark them with `returns_coroutine`. The mocks of newer
-    Pythons look at the innermost one, which the blocking client shares."""
+    """Copy a function and those that it wraps, and mark them as coroutine functions. Mocks
+    look at the innermost one, which the blocking client shares."""
     code, closure = function.__code__, function.__closure__
     made = FunctionType(code, function.__globals__, None, function.__defaults__, closure)
     made.__kwdefaults__ = function.__kwdefaults__
     del update_wrapper(made, function).__wrapped__
-    made.__annotations__ = function.__annotations__  # Python 3.14 would compute them anew
+    made.__annotations__ = function.__annotations__  # or Python would compute them anew
     if hasattr(function, "__wrapped__"):
         vars(made)["__wrapped__"] = _marked_copy(function.__wrapped__)
-    return returns_coroutine(made)
-
-
-def returns_coroutine(function: F) -> F:
-    """Mark a plain function that returns a coroutine, so that mocks treat it as an `async def`."""
-    if sys.version_info >= (3, 12):
-        return inspect.markcoroutinefunction(function)
-    vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
-    return function
+    return inspect.markcoroutinefunction(made)

@@ -7,10 +7,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from inspect import markcoroutinefunction
 from typing import TYPE_CHECKING, TypeVar
 
 from kvstore.client.aio import coordination, txn
-from kvstore.client.aio.awaited import awaited, returns_coroutine
+from kvstore.client.aio.awaited import awaited
 from kvstore.client.aio.coalesce import Coalescer
 from kvstore.client.aio.coordination import Granting, Held
 from kvstore.client.aio.driver import Driver, event
@@ -165,7 +166,7 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
         """
         return await txn.transact(self._driver, body, self._driver.limit(timeout))
 
-    @returns_coroutine
+    @markcoroutinefunction
     def grant(self, ttl: Duration, id: str | None = None, *, timeout: Duration | None = None) -> Granting:
         """Create a lease that expires after `ttl` seconds unless it is renewed. Await the result, or use it
         in `async with`."""

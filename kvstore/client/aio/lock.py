@@ -7,10 +7,10 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
 from functools import wraps
+from inspect import markcoroutinefunction
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
 from kvstore.client import steps
-from kvstore.client.aio.awaited import returns_coroutine
 from kvstore.client.aio.coordination import Held, acquire
 from kvstore.client.aio.driver import Driver
 from kvstore.client.base.lock import BaseLock, calling_frame
@@ -44,14 +44,14 @@ class Lock(BaseLock[Held]):
     ) -> Coroutine[Any, Any, Held]: ...
     @overload
     def acquire(self, blocking: bool) -> Coroutine[Any, Any, Held | None]: ...
-    @returns_coroutine
+    @markcoroutinefunction
     def acquire(
         self, blocking: bool = True, *, wait: Duration | None = None
     ) -> Coroutine[Any, Any, Held | None]:
         """Like `Lock.acquire` of the blocking client."""
         return self._acquire_for(_task(), blocking, wait)
 
-    @returns_coroutine
+    @markcoroutinefunction
     async def locked(self, *, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109 - sent to the server
         """Like `Lock.locked` of the blocking client."""
         return await self._driver.call(self._queue.is_taken(), timeout)

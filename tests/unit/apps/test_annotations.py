@@ -1,4 +1,4 @@
-"""Annotations may have names that exist only for a type checker. From Python 3.14 they need no quotes."""
+"""Annotations may have names that exist only for a type checker. They need no quotes."""
 
 # ruff: noqa: F811 - fixtures
 
@@ -51,6 +51,5 @@ def user_of(request: Unknown) -> Unknown:
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_function_with_such_annotations_is_accepted(cluster, name):
-    future = "" if sys.version_info >= (3, 14) else "from __future__ import annotations"
     with Client(*cluster.endpoints, timeout=60) as kv:
-        exec(future + START + PROGRAMS[name], {"kv": kv, "__name__": __name__})
+        exec(START + PROGRAMS[name], {"kv": kv, "__name__": __name__})
