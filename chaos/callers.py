@@ -341,7 +341,7 @@ def _is_final(reply: Reply) -> bool:
 def _code(reply: Reply) -> str:
     try:
         return str(json.loads(reply.body)["code"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return f"status {reply.status} without a problem document"
 
 

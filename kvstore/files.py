@@ -280,7 +280,7 @@ class OsFiles:
         # Not `os.path.exists`, which would report a path that we may not access as absent.
         try:
             os.stat(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         return True
 

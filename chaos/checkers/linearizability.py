@@ -348,8 +348,8 @@ def _keep_least(known: Configurations, place: tuple[State, int], used: Used) -> 
     if not used:
         return False
     for other in uses:
-        if all(map(int.__le__, other, used)):
+        if all(map(int.__le__, other, used, strict=False)):
             return False
-    uses[:] = [other for other in uses if not all(map(int.__le__, used, other))]
+    uses[:] = [other for other in uses if not all(map(int.__le__, used, other, strict=False))]
     uses.append(used)
     return True

@@ -70,7 +70,7 @@ class Resize(Nemesis):
         for name in self._healthy():
             try:
                 return {row["id"]: row["state"] for row in self.cluster.get(name, "/v1/nodes")["nodes"]}
-            except (OSError, json.JSONDecodeError):
+            except OSError, json.JSONDecodeError:
                 continue
         return {}
 

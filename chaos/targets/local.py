@@ -397,7 +397,7 @@ def _try_claim(port: int) -> bool:
     a shared file."""
     try:
         fcntl.lockf(_claims_file(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     _claimed.append(port)
     if len(_claimed) > CLAIMS_MAX:

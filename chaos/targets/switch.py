@@ -197,7 +197,7 @@ def _tcp_ports(packet: bytes) -> tuple[int, int] | None:
 def _write(device: int, packet: bytes) -> None:
     try:
         os.write(device, packet)
-    except (BlockingIOError, OSError):
+    except BlockingIOError, OSError:
         return  # a full queue loses packets, as switches do
 
 

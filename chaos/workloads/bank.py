@@ -176,7 +176,7 @@ class Bank(Workload):
                     each["id"] for each in shards if each["start"] <= token <= each["end"]
                 )
             await self._spread(caller)
-        except (Lost, NotSent, KeyError):
+        except Lost, NotSent, KeyError:
             return
 
     async def _spread(self, caller: Caller) -> None:

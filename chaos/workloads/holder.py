@@ -41,7 +41,7 @@ async def _renew(caller: Caller, node: str, lease: str) -> int | None:
     connection = caller.connect(node)
     try:
         return (await connection.request("PUT", f"/v1/leases/{lease}/keepalive", {}, b"", ATTEMPT_S)).status
-    except (NotSent, Lost):
+    except NotSent, Lost:
         return None
     finally:
         connection.close()

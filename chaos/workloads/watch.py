@@ -120,7 +120,7 @@ class _Watcher:
                         return
                 if is_over() or asyncio.get_running_loop().time() - heard_at > SILENCE_S:
                     return
-        except (NotSent, Lost):
+        except NotSent, Lost:
             await asyncio.sleep(0.05)
         finally:
             connection.close()

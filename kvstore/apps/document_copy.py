@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 import msgspec
 
 from kvstore.apps.document_file import DocumentFile, FilePath, Stored
 from kvstore.client.changes import Change, Delete, Expire, Put, Resynced
 
-D = TypeVar("D")
 
-
-class DocumentCopy(Generic[D]):
+class DocumentCopy[D]:
     """Holds the parsed documents by name. One thread applies changes, while other threads may read."""
 
     def __init__(

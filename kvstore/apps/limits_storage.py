@@ -268,7 +268,7 @@ class _OfLoop:
         return self._coalescer.combine(self._send, codec.pack(check), self.driver.timeout_s)
 
 
-async def _open_with_loop(kv: AsyncClient) -> AsyncGenerator[None, None]:
+async def _open_with_loop(kv: AsyncClient) -> AsyncGenerator[None]:
     """Keep the client open until its event loop shuts down. This works because a loop finalizes all started
     async generators at shutdown."""
     async with kv:

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from kvstore.errors import Corrupt, KvError, Unsupported
-
-_Read = TypeVar("_Read")
 
 
 class BackupError(KvError):
@@ -34,7 +31,7 @@ class TargetError(BackupError):
         self.cause = cause
 
 
-def checked(read: Callable[[], _Read]) -> _Read:
+def checked[Read](read: Callable[[], Read]) -> Read:
     """Returns the result of `read`. Raises CheckFailed if that finds damage or an unknown format."""
     try:
         return read()

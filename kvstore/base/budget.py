@@ -15,7 +15,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from kvstore.errors import KvError, Overloaded
 
@@ -45,8 +45,6 @@ _LATE_S: Final = 1.0
 _RATIO: Final = 3
 """A group may take this multiple of the free memory. It is granted only this fraction of what is not granted
 yet, because a request that runs is copied. So a lone group takes at most 3/4, and is granted 1/4."""
-
-T = TypeVar("T")
 
 
 class State(Enum):
@@ -99,7 +97,7 @@ class Reservation:
         """Set the size of a request that has arrived and runs. From now on it cannot lose its reservation."""
         self.budget._resize(self, byte_count)
 
-    def release_before(
+    def release_before[T](
         self, done: Callable[[T, BaseException | None], None]
     ) -> Callable[[T, BaseException | None], None]:
         """Wrap the callback that gets the request's outcome."""

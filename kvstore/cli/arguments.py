@@ -6,11 +6,9 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import click
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _OPTION = re.compile(r"--[A-Za-z][\w-]*(=.*)?|-[A-Za-z][A-Za-z-]*(=.*)?", re.DOTALL)
 """Matches what looks like an option, even a misspelt one, but not negative numbers, PEM blocks or YAML."""
@@ -99,7 +97,7 @@ def misplaced_command(arguments: Sequence[str], parameters: Sequence[click.Param
     return None
 
 
-def value_argument(*, required: bool = True) -> Callable[[F], F]:
+def value_argument[F: Callable[..., Any]](*, required: bool = True) -> Callable[[F], F]:
     """Adds VALUE to a command, with the options that `value_of` takes."""
     value = click.argument("value", type=as_typed, required=required)
     text = click.option("--text", "is_text", is_flag=True, help='VALUE is text, even "-" or "@x".')

@@ -50,15 +50,16 @@ def warn_of_other_cores(directory: str) -> None:
         path = Path(directory, name, FILE)
         try:
             owner = f"node {decode_identity(path.read_bytes(), str(path)).node}"
-        except (Fatal, OSError):
+        except Fatal, OSError:
             owner = "another core"
         output.warn(f"this leaves out {owner}: run the command on {path.parent} too")
 
 
 def engines_of(files: OsFiles, tablets: Iterable[Path]) -> Engines:
     """Returns the storage engine (memory or RocksDB) that has written these tablets."""
-    from kvstore.store import MemoryEngines, RocksEngines
+    from kvstore.store import MemoryEngines
     from kvstore.store.engine.interface import kinds_of
+    from kvstore.store.engine.rocks import RocksEngines
 
     is_memory = any("memory" in kinds_of(files, str(tablet)) for tablet in tablets)
     return MemoryEngines(files) if is_memory else RocksEngines(files)

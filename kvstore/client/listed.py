@@ -42,6 +42,6 @@ def page_of(body: bytes) -> tuple[list[Item], str | None, str | None] | None:
     """Return the items, the cursor and the position, or None if `body` is not such a page in MessagePack."""
     try:
         page = _decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
     return msgspec.convert(page.items, list[Item], from_attributes=True), page.next, page.pos

@@ -7,7 +7,7 @@ import logging
 import weakref
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from kvstore.base.forks import now_s
 from kvstore.base.interruptions import Latch
@@ -28,7 +28,7 @@ FORK_WAIT_S: Final = 1.0
 log = logging.getLogger("kvstore.client")
 
 
-class _Copy(Generic[T]):
+class _Copy[T]:
     """The last good value of a key. The background watch refers only to this object, so that a `Live` that
     the program has dropped can be collected."""
 
@@ -112,7 +112,7 @@ class _Copy(Generic[T]):
 
 
 @arguments.not_a_plain_value("`value`")
-class BaseLive(Generic[T]):
+class BaseLive[T]:
     def __init__(
         self,
         kv: Any,

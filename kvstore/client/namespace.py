@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from kvstore.client.base.client import BaseClient
 
 T = TypeVar("T")
-C = TypeVar("C", bound="BaseClient[Any, Any, Any]")
 
 FORWARDED = frozenset(
     {
@@ -103,7 +102,7 @@ class Namespace:
             return compare  # Pass it on unchanged, so that `commit` reports the mistake.
         return compare._replace(key=self.key(compare.key))
 
-    def operation(self, operation: Operation[T]) -> Operation[T]:
+    def operation[T](self, operation: Operation[T]) -> Operation[T]:
         """Return a copy of the operation for the stored key, with a `Pending` of its own."""
         op.check(operation)
         if isinstance(operation, op.QueueOperation):
@@ -158,7 +157,7 @@ class _Pending(Pending[T]):
         super().resolve(self._shown(value))
 
 
-def view_of(client: C, prefix: str | bytes) -> C:
+def view_of[C: "BaseClient[Any, Any, Any]"](client: C, prefix: str | bytes) -> C:
     outer = b"" if client._kvstore_namespace is None else client._kvstore_namespace.prefix
     root = client._root
     kind: type = type(root)

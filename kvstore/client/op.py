@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from functools import cache
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from kvstore.client import arguments
 from kvstore.client.arguments import INT64_MAX, INT64_MIN
@@ -27,13 +27,12 @@ if TYPE_CHECKING:
     from kvstore.client.results import DeleteResult, IncrResult, PutResult
     from kvstore.client.transport.exchange import Reply
 
-T = TypeVar("T")
 
 _OP_OVERHEAD_BYTES = 32
 
 
 @arguments.not_a_plain_value("result()")
-class Pending(Generic[T]):
+class Pending[T]:
     """The result of one operation in a batch, available after the batch's block has ended."""
 
     __slots__ = ("_outcome",)
@@ -77,7 +76,7 @@ class Pending(Generic[T]):
         self._outcome = error
 
 
-class Operation(Generic[T]):
+class Operation[T]:
     """One operation on one key: its encoded fields, and the decoder of its result."""
 
     __slots__ = ("bytes_count", "fields", "is_write", "key", "name", "pending")

@@ -105,5 +105,5 @@ def _schedule(fields: dict[str, Any], namespace: str = "") -> Schedule:
             datetime.fromisoformat(fields["next_slot"]),
             codec.integer(fields, "due_in_ms") / 1000,
         )
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise Garbled("expected a schedule") from None

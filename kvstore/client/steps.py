@@ -13,16 +13,15 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Generator
 from functools import wraps
-from typing import Any, Final, NamedTuple, ParamSpec, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from kvstore.base.interruptions import Latch
 
-P = ParamSpec("P")
 R = TypeVar("R")
 Steps = Generator[Any, Any, R]
 
 
-def run(steps: Steps[R]) -> R:
+def run[R](steps: Steps[R]) -> R:
     outcome = None
     try:
         while True:
@@ -34,7 +33,7 @@ def run(steps: Steps[R]) -> R:
         steps.close()  # This runs the generator's `finally` blocks if a Ctrl-C came between two steps.
 
 
-async def run_async(steps: Steps[R]) -> R:
+async def run_async[R](steps: Steps[R]) -> R:
     try:
         call = next(steps)
         while True:
@@ -68,7 +67,7 @@ BLOCKING: Final = Runner(run, lambda seconds: time.sleep(seconds), Latch.wait)
 ASYNC: Final = Runner(run_async, _sleep_async, Latch.wait_async)
 
 
-def stepwise(steps: Callable[P, Steps[R]]) -> Callable[P, R]:
+def stepwise[**P, R](steps: Callable[P, Steps[R]]) -> Callable[P, R]:
     """Turn steps into a method that runs them with its object's `_runner`. The return type is that of the
     blocking class. The asyncio class wraps a public method with `awaited`, as in `base/__init__.py`."""
     # Replace `Steps[X]` by `X`, so that `help` and `inspect.signature` show what the caller gets.

@@ -11,9 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache, wraps
 from sys import modules
-from typing import Any, TypeVar
-
-T = TypeVar("T", bound=type)
+from typing import Any
 
 _TRACING = "opentelemetry.trace"
 _NO_SPAN = nullcontext()
@@ -26,7 +24,7 @@ def debug(message: str, *values: object) -> None:
         logging.getLogger("kvstore.client").debug(message, *values)
 
 
-def with_spans(commands: type, **others: str) -> Callable[[T], T]:
+def with_spans[T: type](commands: type, **others: str) -> Callable[[T], T]:
     """A class decorator that makes a span for each call of the public methods that `commands` defines.
     `others` maps the names of further methods to the names of their spans."""
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvstore.base.forks import now_s
 from kvstore.client.live import AsyncLive, Live
@@ -25,7 +25,7 @@ T = TypeVar("T")
 JSON: Final = "application/json"
 
 
-class BaseTyped(Generic[T]):
+class BaseTyped[T]:
     def __init__(self, kv: Any, kind: type[T]) -> None:
         self._kv = kv
         self._codec: JsonCodec[T] = codec_of(kind)

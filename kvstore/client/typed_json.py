@@ -10,14 +10,12 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import lru_cache
-from typing import Any, Final, Generic, TypeVar, get_args, get_origin
+from typing import Any, Final, get_args, get_origin
 
 import msgspec
 
 from kvstore.base.interruptions import raise_if_from_signal
 from kvstore.client.unknown_fields import Merge, Node, Read, Unclear, fields_of, items_of
-
-T = TypeVar("T")
 
 _BY_IDENTITY: Final[object] = object.__eq__
 _UNREADABLE: Final = (ValueError, RecursionError, msgspec.MsgspecError)
@@ -33,7 +31,7 @@ class InvalidValue(ValueError):
         super().__init__("".join(each if each.isprintable() else ascii(each)[1:-1] for each in message))
 
 
-class JsonCodec(Generic[T]):
+class JsonCodec[T]:
     def __init__(self, kind: Any) -> None:
         self._kind: type[T] = kind
         self.name = kind.__name__ if isinstance(kind, type) else str(kind)
@@ -121,7 +119,7 @@ class JsonCodec(Generic[T]):
         try:
             given = msgspec.json.decode(stored.removeprefix(BOM_UTF8), type=dict[str, msgspec.Raw])
             written = msgspec.json.decode(self._dump(value), type=dict[str, msgspec.Raw])
-        except (TypeError, ValueError, msgspec.MsgspecError):
+        except TypeError, ValueError, msgspec.MsgspecError:
             return []
         left_out = (*getattr(value, "__struct_encode_fields__", ()), *getattr(value, "__dict__", ()))
         return sorted(given.keys() - written.keys() - set(left_out))
@@ -158,7 +156,7 @@ def _node_of(value: Any, text: bytes) -> Node:
     if isinstance(inner, msgspec.Struct):
         inner = (None,) * (inner.__struct_config__.tag is not None) + msgspec.structs.astuple(inner)
     known = inner if isinstance(inner, Collection) and len(inner) == len(items) else [None] * len(items)
-    return Node(value, kind, text, {}, list(map(_node_of, known, items)))
+    return Node(value, kind, text, {}, list(map(_node_of, known, items, strict=False)))
 
 
 def _with_sorted_sets(content: Any, value: Any) -> Any:
@@ -168,7 +166,7 @@ def _with_sorted_sets(content: Any, value: Any) -> Any:
         return {name: _with_sorted_sets(each, values.get(name)) for name, each in content.items()}
     if not (isinstance(content, list) and isinstance(value, Collection) and len(value) == len(content)):
         return content
-    items = list(map(_with_sorted_sets, content, value))
+    items = list(map(_with_sorted_sets, content, value, strict=False))
     return sorted(items, key=json.dumps) if isinstance(value, set | frozenset) else items
 
 

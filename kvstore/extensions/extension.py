@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from kvstore.base.runtime.metrics import Family, Number
 from kvstore.node.replication.calls import Shortcut
@@ -14,8 +14,6 @@ from kvstore.service.backend import Backend
 from kvstore.service.documents.kind import DocumentKind
 from kvstore.service.documents.operations import Documents
 from kvstore.service.service import Service
-
-S = TypeVar("S")
 
 
 class Metric(NamedTuple):
@@ -28,7 +26,7 @@ class Metric(NamedTuple):
     """Called with the extension's service at each scrape. Returns a value for each tuple of label values."""
 
 
-class Extension(NamedTuple, Generic[S]):
+class Extension[S](NamedTuple):
     documents: DocumentKind[Any]
     """The kind of JSON documents that configure the extension. The routes that list, get, put and delete them
     are added automatically."""

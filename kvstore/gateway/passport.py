@@ -72,7 +72,7 @@ def read(value: str, *, keys: str | Mapping[str, bytes], now_s: float) -> dict[s
         claims = json.loads(urlsafe_b64decode(content + "=" * (-len(content) % 4)))
         secret = keys.get(claims["kid"])
         issued_s, expires_s = float(claims["iat"]), float(claims["exp"])
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         raise NoPassport("the passport is malformed") from None
     if secret is None:
         raise NoPassport("the passport was signed with an unknown key")

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Coroutine, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.apps.caches.near import AsyncNearCache
 from kvstore.apps.limits.async_limiter import AsyncLimiter
@@ -28,8 +28,6 @@ HEALTH_S: Final = 2.0
 """Interval and timeout of the store's health check."""
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class Store:
@@ -53,7 +51,7 @@ class Store:
         connections = self.kv._driver.connections
         files.count_store, connections.admit = connections.count, files.admit_to_store
 
-    def run(self, request: Coroutine[Any, Any, T]) -> Promise[T]:
+    def run[T](self, request: Coroutine[Any, Any, T]) -> Promise[T]:
         """Run a store request in a task. The task continues, up to the request's own deadline, even if the
         promise is abandoned."""
         promise: Promise[T] = Promise()

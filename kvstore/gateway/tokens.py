@@ -116,7 +116,7 @@ def _utc(time: Any, where: str) -> str | None:
         parsed = datetime.fromisoformat(time)
         if parsed.tzinfo is not None:
             return parsed.astimezone(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         pass
     raise InvalidArgument(
         f'{where} must be a time with its zone like "2027-01-31T00:00:00Z", got {time!r:.80}'
@@ -154,6 +154,6 @@ def read_token(value: bytes) -> Token:
     """Parse a record as the store holds it. Raises: InvalidArgument."""
     try:
         document = msgspec.json.decode(value)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         raise InvalidArgument("the record of the token is not valid JSON") from None
     return Token(parse_record(document))

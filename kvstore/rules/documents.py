@@ -61,7 +61,7 @@ def share_of(given: Any) -> float:
         if isinstance(given, str) and given.strip().endswith("%"):
             return float(given.strip()[:-1]) / 100
         return math.nan if isinstance(given, bool) else float(given)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return math.nan
 
 

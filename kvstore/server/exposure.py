@@ -65,7 +65,7 @@ def _missing_authentication(config: Config, me: NodeId, data: str) -> str:
         if identity is None or identity.accepted is None or not identity.is_member:
             return "" if config.admin_token_hash else FOUND_CLOSED
         read_saved(files, data, saved)
-    except (Fatal, OSError):
+    except Fatal, OSError:
         return ""  # The start fails anyway, with a better message about the directory.
     if saved.access:
         return "" if directory.decode(saved.access).mode == directory.ON else TURN_ON

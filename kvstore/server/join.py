@@ -167,7 +167,7 @@ def _is_same_cluster(config: Config, contact: Contact) -> bool:
     """Whether `contact` answers and belongs to the configured cluster."""
     try:
         found = _ask(contact, "GET", "/v1/info", None, OPTIONAL_ANSWER_S)[1]["cluster"]
-    except (OSError, ValueError, LookupError):
+    except OSError, ValueError, LookupError:
         return False
     if found != config.cluster:
         log.warning(
@@ -185,7 +185,7 @@ def _with_present_addresses(config: Config, contact: Contact, me: NodeId) -> Con
     try:
         _status, answer, _ = _ask(contact, "GET", "/v1/nodes", None, OPTIONAL_ANSWER_S)
         rows = {row["id"]: {"client": row["client"], "peer": row["peer"]} for row in answer["nodes"]}
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return config
     nodes = [
         msgspec.structs.replace(each, **rows[each.id]) if each.id != me and each.id in rows else each

@@ -144,7 +144,7 @@ class Supervisor:
     def _identity_of(self, core: int) -> DirectoryIdentity | None:
         try:
             return identity_of(self._files, self._data, core, self._machine)
-        except (Fatal, OSError):
+        except Fatal, OSError:
             return None  # The main node reads the same file, and reports the error.
 
     def _start_due(self) -> None:

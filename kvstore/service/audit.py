@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -13,8 +13,6 @@ from kvstore.reserved import GATEWAY_TOKEN_ID_CHARS, GATEWAY_TOKENS
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
-
-T = TypeVar("T")
 
 ASK_S: Final = 2.0
 
@@ -54,7 +52,7 @@ async def recent_lines(backend: Backend, context: Context, limit: int, match: st
     return RecentAudit(rows, sorted(missing), {node: reply.uptime_s for node, reply in reported.items()})
 
 
-def with_token_audit(
+def with_token_audit[T](
     backend: Backend,
     context: Context,
     writes: Sequence[tuple[bytes, bool]],

@@ -20,7 +20,6 @@ from importlib import import_module
 
 from kvstore.store.engine.interface import Engine, Engines
 from kvstore.store.engine.memory import MemoryEngines
-from kvstore.store.engine.rocks import RocksEngines
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.machine import Machine, read_snapshot_meta
 from kvstore.store.results import CommandResult

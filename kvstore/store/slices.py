@@ -19,23 +19,23 @@ SLICE_BYTES: Final = 4 << 20
 """A slice is also used up by reading or replacing this many bytes of stored values."""
 BYTES_PER_WORK: Final = SLICE_BYTES // SLICE_WORK
 
-_T = TypeVar("_T")
-Steps = Generator[None, None, _T]
+T = TypeVar("T")
+Steps = Generator[None, None, T]
 """Work that yields wherever it may pause, and returns its result."""
 
 
-def steps_of(outcome: _T | Steps[_T]) -> Steps[_T]:
+def steps_of[T](outcome: T | Steps[T]) -> Steps[T]:
     """Wraps the return value of a function that may or may not be a generator. A generator is run with its
     pauses, and any other value is returned as it is. So a caller can use `yield from` for both."""
     if type(outcome) is GeneratorType:
-        return cast("_T", (yield from outcome))
-    return cast("_T", outcome)
+        return cast("T", (yield from outcome))
+    return cast("T", outcome)
 
 
-def at_once(steps: Steps[_T]) -> _T:
+def at_once[T](steps: Steps[T]) -> T:
     """Runs the work to its end without pausing."""
     try:
         while True:
             next(steps)
     except StopIteration as end:
-        return cast("_T", end.value)
+        return cast("T", end.value)

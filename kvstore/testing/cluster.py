@@ -186,7 +186,7 @@ class Cluster:
             ):
                 return False
             return not has_majority or self._has_all_features(address)
-        except (OSError, KvError):
+        except OSError, KvError:
             return False
 
     def _has_all_features(self, address: str) -> bool:

@@ -7,8 +7,9 @@ import time
 
 from kvstore.core.raft.messages import NORMAL, Configuration, Entry
 from kvstore.files import OsFiles
-from kvstore.store import Engines, Machine, MemoryEngines, RocksEngines, commands
+from kvstore.store import Engines, Machine, MemoryEngines, commands
 from kvstore.store.engine.head_cache import HeadCacheBudget
+from kvstore.store.engine.rocks import RocksEngines
 from kvstore.store.kv.queries import Get, Scan
 from kvstore.types import LogIndex, Term
 

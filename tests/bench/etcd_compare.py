@@ -99,11 +99,11 @@ class System:
     api: str
     start: Callable[[Path], AbstractContextManager[Running]]
     """Starts the system on an empty directory."""
-    peers: tuple["System", ...] = ()
+    peers: tuple[System, ...] = ()
     """The systems against which this system's rates are reported as ratios."""
     samples: dict[str, list[Sample]] = field(default_factory=dict)
 
-    def ratio(self, peer: "System", case: str, figure: str = "per_s") -> Ratio:
+    def ratio(self, peer: System, case: str, figure: str = "per_s") -> Ratio:
         pairs = zip(self.samples[case], peer.samples[case], strict=True)
         ratios = [getattr(own, figure) / getattr(theirs, figure) for own, theirs in pairs]
         return Ratio(statistics.median(ratios), min(ratios), max(ratios))

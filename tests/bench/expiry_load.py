@@ -43,7 +43,7 @@ class Figures(NamedTuple):
 class Line(asyncio.Protocol):
     """A minimal connection for one put at a time, so that the client's cost stays negligible."""
 
-    def __init__(self, free: "asyncio.Queue[Line]") -> None:
+    def __init__(self, free: asyncio.Queue[Line]) -> None:
         self._free = free
         self._read = b""
         self._done: Callable[[int], None] = lambda status: None

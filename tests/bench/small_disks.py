@@ -190,7 +190,7 @@ def count_in_thread(keys, seen):
         try:
             for key in keys:
                 seen[key] += 1
-        except (OSError, KvError, HTTPException, RpcError, AssertionError):
+        except OSError, KvError, HTTPException, RpcError, AssertionError:
             return
 
     threading.Thread(target=count, daemon=True).start()

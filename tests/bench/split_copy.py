@@ -12,7 +12,8 @@ import time
 from collections.abc import Callable
 
 from kvstore.files import OsFiles
-from kvstore.store import Machine, RocksEngines, commands
+from kvstore.store import Machine, commands
+from kvstore.store.engine.rocks import RocksEngines
 from tests.support.split_tablets import seal, start_copy
 from tests.support.tablets import Tablet
 

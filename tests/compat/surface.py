@@ -81,7 +81,7 @@ def _parameters(function: Any) -> list[str]:
     """`0:key` is a positional parameter, `key` a keyword parameter, and `key?` an optional parameter."""
     try:
         parameters = [each for each in inspect.signature(function).parameters.values() if each.name != "self"]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     parts = []
     for place, each in enumerate(parameters):

@@ -12,8 +12,9 @@ import pytest
 
 from kvstore.core.raft.messages import NORMAL, Entry
 from kvstore.files import OsFiles
-from kvstore.store import Machine, RocksEngines, commands
+from kvstore.store import Machine, commands
 from kvstore.store.commands import RequestIdentity
+from kvstore.store.engine.rocks import RocksEngines
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
 from kvstore.types import LogIndex, Term

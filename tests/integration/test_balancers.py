@@ -21,7 +21,7 @@ def ask(port: int, method: str, target: str, body: bytes = b"", **headers: str) 
             method, target, body, {name.replace("_", "-"): value for name, value in headers.items()}
         )
         return connection.getresponse().status
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return 0
     finally:
         connection.close()
@@ -44,7 +44,7 @@ class SilentNodes:
         self._servers = [ThreadingHTTPServer(("127.0.0.1", 0), Handler) for _ in NODES]
         self.addresses = [f"127.0.0.1:{server.server_port}" for server in self._servers]
 
-    def __enter__(self) -> "SilentNodes":
+    def __enter__(self) -> SilentNodes:
         for server in self._servers:
             threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         return self
@@ -93,7 +93,7 @@ class Callers:
         self._is_over = False
         self._threads = [threading.Thread(target=self._run, args=(port, number)) for number in range(count)]
 
-    def __enter__(self) -> "Callers":
+    def __enter__(self) -> Callers:
         for thread in self._threads:
             thread.start()
         return self

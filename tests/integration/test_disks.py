@@ -204,7 +204,7 @@ async def status_of(cluster: LocalCluster, method: str, key: str, body: bytes = 
         connection = Connection(cluster.client[name])
         try:
             return (await connection.request(method, f"/v1/kv/{key}", {}, body, 10)).status
-        except (NotSent, Lost):
+        except NotSent, Lost:
             continue
         finally:
             connection.close()

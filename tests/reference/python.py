@@ -230,10 +230,14 @@ def parameters(node):
 
     given = node.args
     positional = [*given.posonlyargs, *given.args]
-    parts = list(map(shown, positional, [None] * (len(positional) - len(given.defaults)) + given.defaults))
+    parts = list(
+        map(
+            shown, positional, [None] * (len(positional) - len(given.defaults)) + given.defaults, strict=False
+        )
+    )
     if given.vararg or given.kwonlyargs:
         parts.append(shown(given.vararg, stars="*") if given.vararg else "*")
-    parts += map(shown, given.kwonlyargs, given.kw_defaults)
+    parts += map(shown, given.kwonlyargs, given.kw_defaults, strict=False)
     if given.kwarg:
         parts.append(shown(given.kwarg, stars="**"))
     return [part.replace("'", '"') for part in parts if part not in ("self", "cls")]

@@ -13,7 +13,8 @@ from kvstore.files import OsFiles
 from kvstore.node.disk.tablets import directory_of
 from kvstore.node.repair import offline
 from kvstore.node.repair.salvage import SalvageEngine, with_log
-from kvstore.store import Machine, RocksEngines
+from kvstore.store import Machine
+from kvstore.store.engine.rocks import RocksEngines
 from kvstore.store.format import keys
 from kvstore.store.txn.intents import Prepared, decode_record
 from kvstore.types import META_SHARD

@@ -119,7 +119,7 @@ async def _accepts(address: str, key: str) -> bool:
     connection = Connection(address)
     try:
         reply = await connection.request("PUT", f"/v1/kv/{key}", {"KV-Timeout": "400ms"}, b"probe", 0.5)
-    except (NotSent, Lost):
+    except NotSent, Lost:
         return False
     finally:
         connection.close()

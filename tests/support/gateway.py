@@ -66,7 +66,7 @@ class Backend:
                 writer.write(answer)
                 if b"Connection: close" in answer:
                     break
-        except (asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError):
+        except asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError:
             pass  # the test is over, or the gateway has disconnected
         finally:
             writer.close()

@@ -113,7 +113,7 @@ def exchange(port: int, method: str, path: str, headers: dict[str, str]) -> tupl
         connection.request(method, path, headers=headers)
         answer = connection.getresponse()
         return answer.status, answer.read()
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return 0, b""
     finally:
         connection.close()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.core.raft import NO_SNAPSHOT, Core, RaftSettings, Restored
 from kvstore.core.raft.messages import (
@@ -23,8 +23,6 @@ from kvstore.core.raft.messages import (
 )
 from kvstore.types import LogIndex, ReplicaId, Term
 from tests.support.raft_group import QUICK, rid, voters
-
-M = TypeVar("M")
 
 
 def entries(*terms: int, first: int = 1) -> tuple[Entry, ...]:
@@ -85,7 +83,7 @@ def _work(core: Core) -> tuple[list[Ready], list[Message]]:
     return readies, core.commit_notices() if core.notice_wanted else []
 
 
-def only(messages: Sequence[Message], kind: type[M]) -> list[M]:
+def only[M](messages: Sequence[Message], kind: type[M]) -> list[M]:
     return [message for message in messages if isinstance(message, kind)]
 
 

@@ -94,7 +94,7 @@ def _connect(path, process):
     while True:
         try:
             return RespPeer(path)
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             if process.poll() is not None or time.monotonic() > deadline:
                 raise
             time.sleep(0.01)

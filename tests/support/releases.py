@@ -26,7 +26,7 @@ def check_out(revision: str, place: Path, *paths: str) -> Path:
     archive = ["git", "-C", str(PROJECT), "archive", revision, *paths]
     try:
         packed = subprocess.run(archive, check=True, capture_output=True).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip(f"needs git and a history that reaches back to {revision}")
     subprocess.run(["tar", "x", "-C", str(place)], input=packed, check=True)
     return place

@@ -8,8 +8,9 @@ from typing import Any
 from kvstore.core.raft import membership
 from kvstore.core.raft.messages import CONFIGURATION, EMPTY, NORMAL, Configuration, Entry
 from kvstore.files import OsFiles
-from kvstore.store import CommandResult, Engines, Machine, MemoryEngines, RocksEngines, StoreLimits, commands
+from kvstore.store import CommandResult, Engines, Machine, MemoryEngines, StoreLimits, commands
 from kvstore.store.commands import Op, RequestIdentity
+from kvstore.store.engine.rocks import RocksEngines
 from kvstore.types import LogIndex, ReplicaId, Term
 from tests.support.packed_queries import ask_packed
 

@@ -84,7 +84,7 @@ class Transfers:
                 reply = await connection.request(
                     "POST", "/v1/txn", HEADERS, json.dumps({"then": ops}).encode(), 7.0
                 )
-            except (NotSent, Lost):
+            except NotSent, Lost:
                 await asyncio.sleep(0.1)
             else:
                 if reply.status == 200:

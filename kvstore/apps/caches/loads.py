@@ -6,13 +6,10 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Hashable
 from enum import Enum
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from kvstore.base import forks
 from kvstore.base.interruptions import Latch, is_from_signal
-
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
 
 
 class Absent(Enum):
@@ -24,7 +21,7 @@ class Absent(Enum):
 ABSENT: Final = Absent.ABSENT
 
 
-class _Load(Latch, Generic[V]):
+class _Load[V](Latch):
     """A load in progress, which is set at its end."""
 
     def __init__(self, owner: Any) -> None:
@@ -40,7 +37,7 @@ class _Load(Latch, Generic[V]):
         return self.value
 
 
-class Loads(forks.PerProcess, Generic[K, V]):
+class Loads[K: Hashable, V](forks.PerProcess):
     """The loads in progress. Callers in any thread or event loop wait for the load of their key. If it
     raises, they all get the exception, which is not cached."""
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Iterator
 from datetime import timedelta
 from types import CoroutineType
-from typing import Any, Final, Generic, NamedTuple, TypedDict, TypeVar, Unpack, cast, overload
+from typing import Any, Final, NamedTuple, TypedDict, Unpack, cast, overload
 
 from kvstore.apps.caches.functions import (
     FunctionCall,
@@ -24,11 +24,6 @@ from kvstore.errors import InvalidArgument
 from kvstore.rules.caches.entries import Entries
 from kvstore.types import plain_text
 from kvstore.units import duration_ms
-
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
-D = TypeVar("D")
-F = TypeVar("F", bound=Callable[..., Any])
 
 TTL_MS_MAX: Final = 3650 * 86_400_000
 
@@ -49,7 +44,7 @@ class CacheStats(NamedTuple):
     evictions: int
 
 
-class Cache(Generic[K, V]):
+class Cache[K: Hashable, V]:
     """A thread-safe cache in this process, bounded by the number or the weight of its values.
 
         users = Cache(10_000, policy="sieve", ttl=60)
@@ -87,7 +82,7 @@ class Cache(Generic[K, V]):
     @overload
     def get(self, key: K) -> V | None: ...
     @overload
-    def get(self, key: K, default: D) -> V | D: ...
+    def get[D](self, key: K, default: D) -> V | D: ...
 
     def get(self, key: K, default: Any = None) -> Any:
         """Return the key's value, or `default` if it is missing or has expired."""
@@ -142,9 +137,9 @@ class Cache(Generic[K, V]):
         )
 
     @overload
-    def cached(self, function: F, **options: Unpack[CachedOptions]) -> F: ...
+    def cached[F: Callable[..., Any]](self, function: F, **options: Unpack[CachedOptions]) -> F: ...
     @overload
-    def cached(self, **options: Unpack[CachedOptions]) -> Callable[[F], F]: ...
+    def cached[F: Callable[..., Any]](self, **options: Unpack[CachedOptions]) -> Callable[[F], F]: ...
 
     def cached(
         self,
@@ -242,15 +237,15 @@ def _key_maker(owner: object, ttl_s: float | None) -> Callable[[tuple[Any, ...],
     return key_of
 
 
-def _loaded(load: Callable[[K], V], key: K) -> V:
+def _loaded[K: Hashable, V](load: Callable[[K], V], key: K) -> V:
     return _reusable(load(key))
 
 
-async def _awaited(load: Callable[[K], Awaitable[V]], key: K) -> V:
+async def _awaited[K: Hashable, V](load: Callable[[K], Awaitable[V]], key: K) -> V:
     return _reusable(await load(key))
 
 
-def _reusable(value: V) -> V:
+def _reusable[V](value: V) -> V:
     """Refuse a loaded value that its first caller would use up."""
     if isinstance(value, CoroutineType):
         value.close()

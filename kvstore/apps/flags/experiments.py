@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, get_args
 from uuid import UUID
 
 from kvstore.apps.document_copy import DocumentCopy
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
     from kvstore.client.base.driver import BaseDriver
 
-C = TypeVar("C", "Client", "AsyncClient")
 OnOutage = Literal["raise", "default"]
 User = str | int | UUID | None
 
@@ -138,7 +137,7 @@ class _Copy:
             log.warning("%s", message)
 
 
-class _BaseExperiments(Generic[C]):
+class _BaseExperiments[C: ("Client", "AsyncClient")]:
     """The methods that `Experiments` and `AsyncExperiments` share."""
 
     _is_async: bool

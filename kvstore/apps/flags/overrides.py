@@ -5,13 +5,11 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from kvstore.rules.documents import check_name
 from kvstore.rules.experiments.experiment import Variant
 from kvstore.types import plain_text
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 overrides: list[dict[str, Variant]] = []
 """The variants by name of each open `override_flags` block, the innermost last."""
@@ -38,7 +36,7 @@ class _Block:
     def __exit__(self, *exception: object) -> None:
         overrides[:] = [each for each in overrides if each is not self._variants]
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., Any]](self, function: F) -> F:
         if (
             inspect.isclass(function)
             or inspect.isgeneratorfunction(function)

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from threading import Lock
-from typing import Any, Final, Generic, Literal, TypeVar, get_args
+from typing import Any, Final, Literal, get_args
 
 import msgspec
 
@@ -58,13 +58,11 @@ Own = tuple[OwnLimit, ...]
 WithoutPolicies = Literal["open", "closed"]
 _IDENTITIES: Final = ("user", "key", "ip", "endpoint", "tier")
 
-K = TypeVar("K")
-V = TypeVar("V")
 
 log = logging.getLogger("kvstore.apps.shared_limits")
 
 
-class Recent(Generic[K, V]):
+class Recent[K, V]:
     """A map of at most `count_max` entries, which drops those that were not used recently."""
 
     def __init__(self, count_max: int) -> None:
@@ -487,7 +485,7 @@ class SharedLimits:
 def _parse_rule(name: str, value: bytes, revision: int) -> Rule | None:
     try:
         return Rule(name, parse_policy(msgspec.json.decode(value)), revision)
-    except (InvalidArgument, msgspec.DecodeError):
+    except InvalidArgument, msgspec.DecodeError:
         return None
 
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from functools import wraps
 from itertools import dropwhile
-from typing import Any, Final, TypeVar, Unpack, cast
+from typing import Any, Final, Unpack, cast
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.apps import apps
@@ -22,8 +22,6 @@ from kvstore.apps.web.limit_responses import set_fields, status_of
 from kvstore.apps.web.middleware import endpoint_of, refusal
 from kvstore.apps.web.request_limiter import LocalLimit, Options, Origin, RequestLimiter, awaited, id_of
 
-V = TypeVar("V", bound=Callable[..., Any])
-
 _WAS_ANONYMOUS: Final = "_kvstore_was_anonymous"
 _REST_PROBLEM: Final = (
     "REST framework authenticates inside its views, so users of tokens would pass the policies by user. Put "
@@ -32,7 +30,9 @@ _REST_PROBLEM: Final = (
 )
 
 
-def limit_django(limiter: BlockingLimiter | LocalLimit, **options: Unpack[Options]) -> Callable[[V], V]:
+def limit_django[V: Callable[..., Any]](
+    limiter: BlockingLimiter | LocalLimit, **options: Unpack[Options]
+) -> Callable[[V], V]:
     """Return a decorator for views, which may be `async def`: `@limit_django("5/minute")`.
 
     The options are those of `RequestLimiter`. Their functions are plain `def`s, and may use the database.

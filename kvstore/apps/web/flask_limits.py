@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar, Unpack, cast
+from typing import Any, Unpack, cast
 
 from flask import Response, after_this_request, current_app, request
 
@@ -15,10 +15,10 @@ from kvstore.apps.web.middleware import refusal
 from kvstore.apps.web.request_limiter import LocalLimit, Options, RequestLimiter, id_of
 from kvstore.apps.web.wsgi import origin_of
 
-V = TypeVar("V", bound=Callable[..., Any])
 
-
-def limit_flask(limiter: BlockingLimiter | LocalLimit, **options: Unpack[Options]) -> Callable[[V], V]:
+def limit_flask[V: Callable[..., Any]](
+    limiter: BlockingLimiter | LocalLimit, **options: Unpack[Options]
+) -> Callable[[V], V]:
     """Return a decorator for views. Put it below `@app.route`, and below any that authenticates.
 
         @app.get("/report")

@@ -146,5 +146,5 @@ def changes_in(series: Path) -> list[ChangeFile]:
 def _matches(directory: Path, pattern: re.Pattern[str]) -> list[re.Match[str]]:
     try:
         return [found for name in sorted(os.listdir(directory)) if (found := pattern.fullmatch(name))]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []

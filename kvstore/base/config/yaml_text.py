@@ -222,7 +222,7 @@ class _Builder:
             meant = intended_value(text, value, expected)
         except Ambiguous as error:
             self._doubt(node, path, str(error))
-        except (ValueError, LookupError, OverflowError):
+        except ValueError, LookupError, OverflowError:
             self._refuse(
                 node, f"{shown(text)} is not a valid {node.tag.removeprefix(_TAG)}: put text in quotes"
             )

@@ -439,7 +439,7 @@ def unseal(kind: str, text: str) -> list[Any]:
         if _to_text(framed) != text:
             raise ValueError("not the way we write it")
         content = msgspec.msgpack.decode(packed)
-    except (ValueError, msgspec.MsgspecError, RecursionError):
+    except ValueError, msgspec.MsgspecError, RecursionError:
         raise InvalidArgument(f"the {kind} is not one this service gave out") from None
     if not isinstance(content, list) or not content or content[0] != kind:
         raise InvalidArgument(f"the {kind} is not one this service gave out")

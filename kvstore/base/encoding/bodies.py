@@ -12,17 +12,13 @@ import json
 import math
 import re
 from functools import cache
-from typing import Annotated, Any, Final, Generic, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 
 from kvstore.base.encoding.api import MSGPACK_TYPES, HeaderLookup, text_or_base64
 from kvstore.base.encoding.value_count import VALUES_MAX, ValueLimits, check_values
 from kvstore.errors import InvalidArgument, UnsupportedMedia
-
-T = TypeVar("T")
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
 
 _USUAL_LIMITS: Final = ValueLimits()
 
@@ -82,19 +78,17 @@ class Batch(msgspec.Struct, forbid_unknown_fields=True):
     """In a batch without operations: the shards that may delete the session's acknowledged results."""
 
 
-class PlainPut(
-    msgspec.Struct, Generic[_Key, _Value], forbid_unknown_fields=True, tag_field="op", tag="put", gc=False
-):
+class PlainPut[Key, Value](msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="put", gc=False):
     """A put without options, which decodes faster than a `BatchPut`."""
 
-    key: _Key
-    value: _Value
+    key: Key
+    value: Value
 
 
-class _PlainBatch(msgspec.Struct, Generic[_Key, _Value], forbid_unknown_fields=True):
+class _PlainBatch[Key, Value](msgspec.Struct, forbid_unknown_fields=True):
     """Its types bound its memory, so its values need no counting."""
 
-    ops: Annotated[list[PlainPut[_Key, _Value]], msgspec.Meta(max_length=VALUES_MAX)]
+    ops: Annotated[list[PlainPut[Key, Value]], msgspec.Meta(max_length=VALUES_MAX)]
 
 
 _PLAIN_JSON: Final = (msgspec.json.Decoder(_PlainBatch[str, str]),)
@@ -143,7 +137,7 @@ def is_msgpack(headers: HeaderLookup) -> bool:
     raise UnsupportedMedia(f"the body must be application/json or application/msgpack, not {media[:80]!r}")
 
 
-def decode(
+def decode[T](
     kind: type[T], headers: HeaderLookup, body: bytes, expected: str, limits: ValueLimits = _USUAL_LIMITS
 ) -> T:
     """Decode a body from JSON or MessagePack. `expected` describes a valid body in error messages."""
@@ -267,7 +261,7 @@ def _utf8(text: str, where: str) -> bytes:
 def _base64(text: str, where: str) -> bytes:
     try:
         return binascii.a2b_base64(text.encode("ascii"), strict_mode=True)
-    except (ValueError, UnicodeEncodeError):
+    except ValueError, UnicodeEncodeError:
         raise _bad_field(where, "is not base64") from None
 
 

@@ -17,11 +17,10 @@ from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.base.runtime.protocols import Timer
 
-T = TypeVar("T")
 Work = Callable[[], Any]
 Done = Callable[[Any, BaseException | None], None]
 
@@ -37,7 +36,7 @@ async def wait_at_most(event: asyncio.Event, seconds: float) -> None:
             await event.wait()
 
 
-def run_on_best_loop(main: Coroutine[Any, Any, T]) -> T:
+def run_on_best_loop[T](main: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, but on uvloop if that is installed."""
     try:
         import uvloop

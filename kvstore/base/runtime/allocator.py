@@ -25,7 +25,7 @@ def keep_large_blocks() -> bool:
     """Apply the tuning. Call this once, early. False if the C library does not support it."""
     try:
         mallopt = ctypes.CDLL(None).mallopt
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return False
     is_mapped_late: int = mallopt(M_MMAP_THRESHOLD, MMAP_BYTES)
     is_kept: int = mallopt(M_TRIM_THRESHOLD, TRIM_BYTES)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from kvstore.base.runtime.protocols import Runtime
 
@@ -40,10 +40,6 @@ class _Passes(Protocol):
     """The number of pieces of work that have arrived since the last pass."""
 
 
-T = TypeVar("T")
-W = TypeVar("W", bound=_Write)
-
-
 def when_quiet(passes: _Passes, run_pass: Callable[[], None], until: float, seen_count: int = 1) -> None:
     """Call `run_pass` once a turn of the event loop has brought no new work, or at `until`. Schedule this
     function with `call_soon` when the first piece of work arrives."""
@@ -54,7 +50,7 @@ def when_quiet(passes: _Passes, run_pass: Callable[[], None], until: float, seen
         run_pass()
 
 
-class Batcher(Generic[T]):
+class Batcher[T]:
     """Collects the items that arrive in one turn of the event loop, and passes them to `send` as one list.
     With `wait_s`, it goes on collecting for up to that long, until a turn brings no new item."""
 
@@ -88,7 +84,7 @@ class _Batch:
     open_count: int = 0
 
 
-class BatchGate(Generic[W]):
+class BatchGate[W: _Write]:
     """Releases writes in batches, so that they share log entries. Without the gate, clients that
     are answered at different times would also send their next writes at different times, each in a small
     entry.

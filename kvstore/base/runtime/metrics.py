@@ -7,7 +7,7 @@ instead of the counters of prometheus_client because those take a lock for each 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
@@ -28,10 +28,7 @@ class Number:
         self.value: float = 0
 
 
-Cell = TypeVar("Cell", bound=Number | Histogram)
-
-
-class Family(Generic[Cell]):
+class Family[Cell: Number | Histogram]:
     """A metric, with one cell per combination of labels. Hot paths look their cell up once and keep it."""
 
     def __init__(
@@ -98,7 +95,7 @@ class Metrics:
     ) -> Family[Histogram]:
         return self._add(Family(name, help_text, labels, lambda: Histogram(bounds), "histogram"))
 
-    def _add(self, family: Family[Cell]) -> Family[Cell]:
+    def _add[Cell: Number | Histogram](self, family: Family[Cell]) -> Family[Cell]:
         self.families.append(family)
         if not family.label_names:
             family.of()

@@ -10,16 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
 from itertools import islice
 from logging import Logger, getLogger
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from kvstore.base.runtime.protocols import Runtime
 
 log = getLogger(__name__)
 
-T = TypeVar("T")
 
-
-class Promise(Generic[T]):
+class Promise[T]:
     """A future value or error. Only the first result counts, so a timeout and an answer may safely race."""
 
     __slots__ = ("_callbacks", "_value", "error", "is_done")
@@ -71,19 +69,21 @@ class Promise(Generic[T]):
         return self._value  # type: ignore[return-value]
 
 
-def spawn(coroutine: Coroutine[Any, Any, T]) -> Promise[T]:
+def spawn[T](coroutine: Coroutine[Any, Any, T]) -> Promise[T]:
     """Start a coroutine at once, and resume it whenever the promise that it awaits is done."""
     run = _Run(coroutine)
     run.resume(None)
     return run.outcome
 
 
-def then(coroutine: Coroutine[Any, Any, T], done: Callable[[T | None, BaseException | None], None]) -> None:
+def then[T](
+    coroutine: Coroutine[Any, Any, T], done: Callable[[T | None, BaseException | None], None]
+) -> None:
     """Run a coroutine for a caller that takes a callback. `done` gets either the result or the error."""
     spawn(coroutine).on_done(lambda outcome: done(None if outcome.error else outcome.result(), outcome.error))
 
 
-class _Run(Generic[T]):
+class _Run[T]:
     """Drives one coroutine. This is a class because a closure would have to refer to itself, which would
     leave a reference cycle for the garbage collector on every call."""
 
@@ -114,7 +114,7 @@ def log_if_bug(error: BaseException) -> None:
         log.error("an unexpected error", exc_info=error)
 
 
-def prefetched(promises: Iterator[Promise[T]]) -> Iterator[Promise[T]]:
+def prefetched[T](promises: Iterator[Promise[T]]) -> Iterator[Promise[T]]:
     """Yield `promises`, drawing them from the iterator ahead of time in batches of 1, 4, 16, ...
 
     Drawing a promise starts its work, so each batch runs concurrently. A caller that awaits all of them in
@@ -140,7 +140,7 @@ def ends_within(runtime: Runtime, promise: Promise[Any], limit_s: float) -> Prom
     return has_ended
 
 
-def in_thread(runtime: Runtime, work: Callable[[], T], *, thread: str) -> Promise[T]:
+def in_thread[T](runtime: Runtime, work: Callable[[], T], *, thread: str) -> Promise[T]:
     promise: Promise[T] = Promise()
     runtime.in_thread(work, promise.settle, thread=thread)
     return promise
@@ -156,7 +156,7 @@ def warn_on_error(log: Logger, what: str) -> Callable[[object, BaseException | N
     return done
 
 
-def gather(promises: Iterable[Promise[T]]) -> Promise[list[T]]:
+def gather[T](promises: Iterable[Promise[T]]) -> Promise[list[T]]:
     """A promise of all values in order. It fails as soon as one of the promises fails."""
     waiting = list(promises)
     outcome: Promise[list[T]] = Promise()
@@ -177,7 +177,7 @@ def gather(promises: Iterable[Promise[T]]) -> Promise[list[T]]:
     return outcome
 
 
-async def settled(promises: Iterable[Promise[T]]) -> list[T | Exception]:
+async def settled[T](promises: Iterable[Promise[T]]) -> list[T | Exception]:
     """Wait for all promises, even if some fail, and return the value or the error of each in order."""
     outcomes: list[T | Exception] = []
     for promise in list(promises):

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from kvstore.types import ShardId
 
-T = TypeVar("T")
 
-
-class Scatter(Generic[T]):
+class Scatter[T]:
     """Collects one result per item of a request, and calls `done` with all of them once the last has been
     delivered. An item is identified by its position in the request. An error is delivered like any result."""
 

@@ -7,7 +7,7 @@ import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Hashable, Iterable
 from functools import partial
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 from kvstore.base.runtime.promises import Promise, sleep
 from kvstore.base.runtime.protocols import Runtime
@@ -19,8 +19,6 @@ SLICE_S: Final = 0.005
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 60.0
 """Before a failed job runs again. The pause doubles."""
 
-T = TypeVar("T")
-P = ParamSpec("P")
 Step = Callable[[], bool | None]
 """Does a little work, and returns True if it must be called again."""
 
@@ -62,7 +60,7 @@ class Slices:
             await self._turns.next()
             self._begin()
 
-    async def in_thread(self, work: Callable[[], T], thread: str) -> T:
+    async def in_thread[T](self, work: Callable[[], T], thread: str) -> T:
         """Run a step that cannot be divided in the named thread. `work` must not touch state that the
         event loop changes. Raises `ReadTimeout` after the deadline."""
         outcome: Promise[T] = Promise()
@@ -112,7 +110,7 @@ class Backlog:
                 return
         self.add(step, queue)
 
-    def for_each(
+    def for_each[T](
         self, items: Iterable[T], visit: Callable[[T], None], then: Callable[[], None] = lambda: None
     ) -> None:
         """Visit the present items in order. `visit` must check that its item is still valid."""
@@ -169,7 +167,7 @@ class Backlog:
                 self._schedule()
 
 
-def run_job(
+def run_job[**P](
     runtime: Runtime, job: Callable[P, Coroutine[Any, Any, None]], *args: P.args, **kwargs: P.kwargs
 ) -> None:
     """Start background work that can safely begin anew. If it raises anything but `Fatal`, that is logged,

@@ -186,7 +186,7 @@ def check_host(files: PemFiles, host: str) -> None:
     own = _described(files.certificate, files.key, is_server=True)
     try:
         _described(files.certificate, files.key, is_server=True, host=host)
-    except (CertificateError, ValueError):
+    except CertificateError, ValueError:
         hosts = [name for kind, name in own.get("subjectAltName", ()) if kind in ("DNS", "IP Address")]
         raise CertificateError(
             f"{files.certificate} is for {', '.join(hosts) or 'no host'}, and not for {host}"

@@ -6,7 +6,6 @@ import logging
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from kvstore.base.file_versions import version_of
 from kvstore.base.interruptions import raise_if_from_signal
@@ -14,11 +13,10 @@ from kvstore.base.tls.certificates import CertificateError, client_dates
 
 log = logging.getLogger("kvstore.tls.certificates")
 
-T = TypeVar("T")
 _Versions = list[tuple[int, ...]]
 
 
-class ClientFiles(Generic[T]):
+class ClientFiles[T]:
     """What `load` makes of the PEM files of an authority, a certificate and its key. Threads may share it.
     It has no lock, which a fork could leave held: at worst, two threads load the same files."""
 

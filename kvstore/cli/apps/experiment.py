@@ -181,5 +181,5 @@ def _value(text: str) -> Any:
     try:
         # Keep NaN and Infinity as text: they are not valid JSON.
         return json.loads(text, parse_constant=str)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -24,8 +24,6 @@ from kvstore.client.queue_takes import Taking
 from kvstore.client.queues import Listed, QueueCalls
 from kvstore.client.schedules import Schedule, ScheduleCalls, declaration
 from kvstore.client.transport.plan import ApiCall
-
-T = TypeVar("T")
 
 _HELP = """Use work queues. An item that is taken comes back unless it is acknowledged within its TTL.
 
@@ -447,6 +445,6 @@ def _value_field(value: bytes, form: str) -> dict[str, Any]:
     return {"value": output.printable(value)} if form == "table" else output.named_bytes("value", value)
 
 
-def _call(settings: Settings, call: ApiCall[T]) -> T:
+def _call[T](settings: Settings, call: ApiCall[T]) -> T:
     with settings.client() as client:
         return client._driver.call(call, None)

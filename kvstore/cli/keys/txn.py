@@ -130,7 +130,7 @@ def _compare(text: str, where: str) -> Compare:
 def _op(text: str, where: str, value: Callable[[str], bytes]) -> Operation[Any]:
     try:
         return _op_of_words(shlex.split(text), value)
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         raise click.UsageError(
             f"{where}: expected put KEY VALUE [--ttl D] [--lease ID], get KEY, del KEY or incr KEY [BY] "
             "[--ttl D], with quotes around words that contain spaces"

@@ -133,7 +133,7 @@ class _Collector:
     def _take(self, name: str, fetch: Callable[[], Any]) -> Any:
         try:
             found = fetch()
-        except (Denied, Unauthenticated):
+        except Denied, Unauthenticated:
             raise
         except KvError as error:
             self.problems.append(f"{name}: {error}")

@@ -136,7 +136,7 @@ def _newest_backup(backups: Path, cluster_id: str | None, now: datetime, age_s: 
     for directory in sorted(each.parent for each in manifests):
         try:
             manifest = read_manifest(directory)
-        except (Corrupt, Unsupported, OSError):
+        except Corrupt, Unsupported, OSError:
             unreadable.append(directory)
             continue
         if manifest.missing:

@@ -31,7 +31,7 @@ def check(client: Client) -> Finding:
         try:
             name = check_name(item.key.removeprefix(EXPERIMENTS).decode())
             definition = stored.read(json.loads(item.value))
-        except (InvalidArgument, ValueError, RecursionError):
+        except InvalidArgument, ValueError, RecursionError:
             continue  # an invalid document is not in force
         problems += likely_mistakes(definition, f"{name}.")
         try:

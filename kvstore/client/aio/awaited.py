@@ -2,30 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
-import sys
 from collections.abc import Callable, Coroutine
 from functools import update_wrapper, wraps
 from types import CoroutineType, FunctionType
-from typing import Any, Concatenate, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
+from typing import Any, Concatenate
 
 # mypy types the result of an `async def` as Coroutine, and pyright as CoroutineType. Each checker needs its
 # own type here, or it would reject a user's subclass or Protocol. Only mypy treats `MYPY` as true.
 MYPY = False
 if MYPY:
 
-    def awaited(
+    def awaited[**P, T](
         command: Callable[Concatenate[Any, P], T],
     ) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]: ...
 
 else:
 
-    def awaited(
+    def awaited[**P, T](
         command: Callable[Concatenate[Any, P], T],
     ) -> Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]:
         """Return an `async def` with the signature and docstring of `command`, which awaits its result."""

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from inspect import markcoroutinefunction
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from kvstore.client.aio import coordination, txn
 from kvstore.client.aio.awaited import awaited
@@ -30,8 +30,6 @@ if TYPE_CHECKING:
     from kvstore.client.aio.queue import Queue
     from kvstore.client.arguments import Duration
     from kvstore.client.typed import AsyncTyped
-
-T = TypeVar("T")
 
 
 @with_spans(object, _fetch="scan")
@@ -155,7 +153,7 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
         """
         return Transaction(self._driver, asyncio.get_running_loop().time() + self._driver.limit(timeout))
 
-    async def transact(
+    async def transact[T](
         self, body: Callable[[Transaction], Awaitable[T]], *, timeout: Duration | None = None
     ) -> T:
         """Run `body` in a transaction and return its result. After a conflict, `body` is run again with
@@ -172,14 +170,14 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
         in `async with`."""
         return Granting(coordination.grant(self._driver, ttl, id, timeout))
 
-    def typed(self, kind: type[T]) -> AsyncTyped[T]:
+    def typed[T](self, kind: type[T]) -> AsyncTyped[T]:
         """Read and write keys as objects of this type, stored as JSON: a dataclass, a msgspec struct, a
         pydantic model, or a type like `list[int]`."""
         from kvstore.client.typed import AsyncTyped
 
         return AsyncTyped(self, kind)
 
-    async def lead(
+    async def lead[T](
         self,
         name: str | bytes,
         job: Callable[[Held], Awaitable[T]],

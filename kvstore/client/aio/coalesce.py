@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from kvstore.base import forks
 from kvstore.client import coalesce
@@ -32,7 +32,6 @@ from kvstore.client.transport.plan import ATTEMPT_S_MIN, ApiCall
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
-T = TypeVar("T")
 
 UNROUTED_MAX = 64
 """How many operations a new client sends alone at once. The others wait for its routes, to share requests."""
@@ -55,7 +54,7 @@ class Coalescer(forks.PerProcess):
         self._queues = CoalescingQueues(self._driver.core)
         self._unrouted = asyncio.Semaphore(UNROUTED_MAX)
 
-    def call(self, call: Operation[T] | ApiCall[T], within: Duration | None) -> Awaitable[T]:
+    def call[T](self, call: Operation[T] | ApiCall[T], within: Duration | None) -> Awaitable[T]:
         """Send a call, sharing a request with concurrent calls if possible. The result must be awaited at
         once. This is a plain function, so that most calls cost only a future and no coroutine."""
         limit_s = self._driver.limit(within)
@@ -97,11 +96,11 @@ class Coalescer(forks.PerProcess):
             self._leave(queue.key, group)
         return waiter
 
-    def _lacks_route(self, call: Operation[T]) -> bool:
+    def _lacks_route[T](self, call: Operation[T]) -> bool:
         core = self._driver.core
         return core.is_routing and core.routes.shard_of(call.key) is None
 
-    async def _call_unrouted(self, call: Operation[T], limit_s: float) -> T:
+    async def _call_unrouted[T](self, call: Operation[T], limit_s: float) -> T:
         """Wait for a slot for less than a quarter of the timeout. The routes usually come in that time.
 
         It counts from the next turn of the event loop, because starting a large burst can take longer. Each
@@ -131,7 +130,7 @@ class Coalescer(forks.PerProcess):
                 slots.release()
         return await (send_alone() if self._lacks_route(call) else self.call(call, limit_s))
 
-    async def _go_first(
+    async def _go_first[T](
         self,
         queue: CoalescingQueue[_TimedGroup],
         group: _TimedGroup,

@@ -11,7 +11,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakSet
 
 from kvstore.base import forks
@@ -36,8 +36,6 @@ from kvstore.errors import KvError, Unavailable
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
-
-T = TypeVar("T")
 
 
 class OpenClaim(Protocol):
@@ -137,7 +135,7 @@ class Driver(BaseDriver):
                 survey.cancel()
             await self.connections.close()
 
-    async def claim(self, plan: Plan[T], give_up: Callable[[], Plan[None] | None]) -> T:
+    async def claim[T](self, plan: Plan[T], give_up: Callable[[], Plan[None] | None]) -> T:
         ended = self.check_loop().create_future()
         try:
             if not self.is_closing:
@@ -159,13 +157,13 @@ class Driver(BaseDriver):
         self.check_loop()
         await _wait(self._has_begun_closing, seconds)
 
-    async def call(self, call: ApiCall[T], within: Duration | None) -> T:
+    async def call[T](self, call: ApiCall[T], within: Duration | None) -> T:
         return await self.call_within(call, self.limit(within))
 
-    async def call_within(self, call: ApiCall[T], limit_s: float) -> T:
+    async def call_within[T](self, call: ApiCall[T], limit_s: float) -> T:
         return await self.drive(execute(self.core, call, limit_s, event()))
 
-    async def ready(self, result: T) -> T:
+    async def ready[T](self, result: T) -> T:
         return result
 
     def in_background(self, plan: Plan[Any]) -> asyncio.Task[None]:
@@ -178,7 +176,7 @@ class Driver(BaseDriver):
             self._surveys.add(task)
             task.add_done_callback(self._surveys.discard)
 
-    def in_task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def in_task[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task, for which closing the client waits briefly."""
         task = asyncio.get_running_loop().create_task(work, name="kvstore-background")
         self._background.add(task)
@@ -224,7 +222,7 @@ class Driver(BaseDriver):
             if stream is not None:
                 stream.close()
 
-    async def drive(self, plan: Plan[T], effect: Send | Sleep | None = None) -> T:
+    async def drive[T](self, plan: Plan[T], effect: Send | Sleep | None = None) -> T:
         """Run a plan and return its result. `effect` is the pending effect of a plan that has already
         started."""
         # A closed client refuses only new plans. A plan that has started must continue, so that it can tell

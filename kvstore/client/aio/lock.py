@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
 from functools import wraps
 from inspect import markcoroutinefunction
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, cast, overload
 
 from kvstore.client import steps
 from kvstore.client.aio.coordination import Held, acquire
@@ -20,9 +20,6 @@ from kvstore.errors import KvError, Locked, LockLost
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
-
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 
 
 @with_spans(object, _acquire="lock.acquire")
@@ -87,7 +84,7 @@ class Lock(BaseLock[Held]):
         if loss is not None and error is None:
             raise loss
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., Awaitable[Any]]](self, function: F) -> F:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(inspect.unwrap(function)):
             raise TypeError("a lock of AsyncClient cannot guard a generator: write `async with` inside it")
 
@@ -103,7 +100,7 @@ class Lock(BaseLock[Held]):
             await lapsed.leave()
         return await acquire(self._driver, self._named_queue(), options, self._name)
 
-    async def _lead(self, job: Callable[[Held], Awaitable[T]]) -> T:
+    async def _lead[T](self, job: Callable[[Held], Awaitable[T]]) -> T:
         if not callable(job):
             raise TypeError("the job must be an async def, not the result of calling one")
         supervisor = self._supervisor()
@@ -135,7 +132,7 @@ async def _cancel_at_loss(held: Held, scope: asyncio.Timeout) -> None:
     scope.reschedule(0)
 
 
-def _awaitable(result: Awaitable[T]) -> Awaitable[T]:
+def _awaitable[T](result: Awaitable[T]) -> Awaitable[T]:
     if not inspect.isawaitable(result):
         raise TypeError("AsyncClient guards only an async def; for a plain function, use Client")
     return result

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from kvstore.base.forks import now_s
 from kvstore.client import steps
@@ -19,8 +19,6 @@ from kvstore.errors import Unavailable
 
 if TYPE_CHECKING:
     from kvstore.client.aio.queue import Job
-
-T = TypeVar("T")
 
 
 class _Bell:
@@ -86,7 +84,7 @@ class Worker(BaseWorker["Job"]):
             await steps.run_async(self._on_failure(job, error))
 
 
-async def _limited(handling: Awaitable[T], job: Job, limit_s: float) -> T:
+async def _limited[T](handling: Awaitable[T], job: Job, limit_s: float) -> T:
     def time_out() -> None:
         job._time_out(limit_s)
         scope.reschedule(0)
@@ -104,7 +102,7 @@ async def _limited(handling: Awaitable[T], job: Job, limit_s: float) -> T:
             await job._renewer.leave()  # An ordered queue must have the item back before the next take.
 
 
-async def until_stopped(stop: Stop, wait: Callable[..., Awaitable[T]], *given: Any) -> T:
+async def until_stopped[T](stop: Stop, wait: Callable[..., Awaitable[T]], *given: Any) -> T:
     """Await `wait(*given)`. A stop cancels it, and raises Unavailable."""
 
     def interrupt() -> None:

@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from types import FrameType
-from typing import Generic, NamedTuple, TypeVar
-
-Held = TypeVar("Held")
+from typing import NamedTuple
 
 
 class _Place(NamedTuple):
@@ -37,14 +35,14 @@ class _Place(NamedTuple):
         return self.scope is entry.scope and not is_loop
 
 
-class Ending(NamedTuple, Generic[Held]):
+class Ending[Held](NamedTuple):
     possible: list[Held]
     """The holds that may belong to the block that has ended."""
     over: list[Held]
     """The holds whose blocks have certainly ended."""
 
 
-class Blocks(Generic[Held]):
+class Blocks[Held]:
     """The open blocks of one lock object. It is not thread-safe."""
 
     def __init__(self) -> None:

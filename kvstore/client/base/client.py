@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from kvstore.client import api_calls, arguments, op
 from kvstore.client.base.driver import BaseDriver, OneReader
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from kvstore.client.transport.plan import ApiCall
     from kvstore.client.transport.trust import Trust
 
-T = TypeVar("T")
 Scan = TypeVar("Scan", bound="BaseScan")
 Watch = TypeVar("Watch", bound="BaseWatch[Any]")
 Lock = TypeVar("Lock", bound="BaseLock[Any]")
@@ -67,7 +66,7 @@ class BaseScan:
         return api_calls.scan_page(self._keys, self._pages.cursor, self._pages.next_count)
 
 
-class BaseClient(Generic[Scan, Watch, Lock]):
+class BaseClient[Scan: "BaseScan", Watch: "BaseWatch[Any]", Lock: "BaseLock[Any]"]:
     _driver_type: type[BaseDriver]
     _scan_type: type[Scan]
     _kvstore_namespace: Namespace | None = None
@@ -144,7 +143,7 @@ class BaseClient(Generic[Scan, Watch, Lock]):
         """Replace `_call` with a version that combines concurrent calls into shared requests."""
         raise NotImplementedError
 
-    def _call(self, call: Operation[T] | ApiCall[T], timeout: Duration | None, /) -> T:
+    def _call[T](self, call: Operation[T] | ApiCall[T], timeout: Duration | None, /) -> T:
         return self._driver.call(call.as_call(), timeout)
 
     def scan(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakValueDictionary
 
 from kvstore.base import forks
@@ -26,16 +26,14 @@ if TYPE_CHECKING:
 log = logging.getLogger("kvstore.client.locks")
 
 
-class _Flag(Protocol):
+class Settable(Protocol):
+    """`threading.Event` or `asyncio.Event`."""
+
     def set(self) -> None: ...
     def is_set(self) -> bool: ...
 
 
-Flag = TypeVar("Flag", bound=_Flag)
-"""`threading.Event` or `asyncio.Event`."""
-
-
-class BaseRenewer(forks.PerProcess, Generic[Flag]):
+class BaseRenewer[Flag: Settable](forks.PerProcess):
     """Renews one claim in the background, and releases it in the end.
 
     A loss only stops the renewals. An outage may have kept the claim in the store, where it still protects
@@ -120,7 +118,7 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
         self._lost.set()
 
 
-class BaseLease(Generic[Flag]):
+class BaseLease[Flag: Settable]:
     _renewer_type: type[BaseRenewer[Flag]]
 
     def __init__(self, driver: BaseDriver, granted: Granted, claim: HeldClaim) -> None:
@@ -154,7 +152,7 @@ def owed_revoke(driver: BaseDriver, lease: str | None) -> Release | None:
     return revoke
 
 
-class LeaseCommands(BaseLease[Flag]):
+class LeaseCommands[Flag: Settable](BaseLease[Flag]):
     def keep_alive(self, *, timeout: Duration | None = None) -> float:
         """Renew the lease and return the new `remaining`. Raises LeaseNotFound."""
         driver, claim = self._driver, self._renewer.claim
@@ -173,7 +171,7 @@ class LeaseCommands(BaseLease[Flag]):
         return self._driver.call_then(coordination.revoke(self.id), self._driver.limit(timeout), finish)
 
 
-class BaseHeld(Generic[Flag]):
+class BaseHeld[Flag: Settable]:
     _renewer_type: type[BaseRenewer[Flag]]
 
     def __init__(

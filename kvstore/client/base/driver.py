@@ -9,7 +9,7 @@ import os
 import weakref
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from kvstore.base import forks
 from kvstore.base.interruptions import ignoring
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from kvstore.client.transport.reachability import Probes
     from kvstore.client.transport.trust import Trust
 
-T = TypeVar("T")
-U = TypeVar("U")
 
 FINISH_LOOK_S = 0.005
 """How often a closing client looks whether its finished jobs are acknowledged."""
@@ -139,13 +137,13 @@ class BaseDriver(forks.PerProcess):
         """Return `timeout` in seconds, or the client's default if it is None."""
         return self.timeout_s if timeout is None else time_limit_s(timeout)
 
-    def call(self, call: ApiCall[T], timeout: Duration | None) -> T:
+    def call[T](self, call: ApiCall[T], timeout: Duration | None) -> T:
         return self.call_within(call, self.limit(timeout))
 
-    def call_within(self, call: ApiCall[T], limit_s: float) -> T:
+    def call_within[T](self, call: ApiCall[T], limit_s: float) -> T:
         return self.drive(execute(self.core, call, limit_s, self.event()))
 
-    def call_then(self, call: ApiCall[T], limit_s: float, finish: Callable[[T], U]) -> U:
+    def call_then[T, U](self, call: ApiCall[T], limit_s: float, finish: Callable[[T], U]) -> U:
         """Make the call and return `finish(result)`."""
 
         def plan() -> Plan[U]:
@@ -153,19 +151,19 @@ class BaseDriver(forks.PerProcess):
 
         return self.drive(plan())
 
-    def ready(self, result: T) -> T:
+    def ready[T](self, result: T) -> T:
         """Return a result that needed no I/O. The asyncio driver overrides this to make the result
         awaitable."""
         return result
 
-    def drive(self, plan: Plan[T]) -> T:
+    def drive[T](self, plan: Plan[T]) -> T:
         raise NotImplementedError
 
     def in_background(self, plan: Plan[Any]) -> object:
         """Run a plan and ignore its errors. `close` waits briefly for it."""
         raise NotImplementedError
 
-    def claim(self, plan: Plan[T], give_up: Callable[[], Plan[None] | None]) -> T:
+    def claim[T](self, plan: Plan[T], give_up: Callable[[], Plan[None] | None]) -> T:
         """Run a plan that waits to acquire something, like a lock. If the client is closing, the call raises
         Unavailable instead. A call that fails or is cancelled may still have acquired it. So the plan from
         `give_up` then runs in the background to release it, and `close` waits for that plan."""

@@ -6,7 +6,7 @@ import os
 import socket
 import sys
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from kvstore.client import arguments
@@ -20,10 +20,8 @@ from kvstore.errors import InvalidArgument, KvError
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
-Held = TypeVar("Held", bound=BaseHeld[Any])
 
-
-class BaseLock(Generic[Held]):
+class BaseLock[Held: BaseHeld[Any]]:
     """Each acquisition is a claim of its own in the store, so threads or tasks that share this object exclude
     each other like separate programs. The object only remembers which of them has which claim."""
 

@@ -7,7 +7,7 @@ subclasses perform those effects.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from kvstore.client.base.driver import BaseDriver, OneReader
 from kvstore.client.changes import Change, Progress, Resynced
@@ -24,11 +24,10 @@ class _Closable(Protocol):
     def close(self) -> None: ...
 
 
-Stream = TypeVar("Stream", bound=_Closable)
 Effect = Send | Sleep | Open | Receive | Emit
 
 
-class BaseWatch(Generic[Stream]):
+class BaseWatch[Stream: _Closable]:
     _namespace: Namespace | None = None
     _stream: Stream | None = None  # `__del__` also runs if `__init__` has failed
 

@@ -9,7 +9,7 @@ import random
 import threading
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from kvstore.base import forks
 from kvstore.base.forks import now_s
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from kvstore.client.transport.reachability import Probes
     from kvstore.client.transport.sharing import SharedPlan
 
-T = TypeVar("T")
 
 THREADS_MAX = 16
 """The maximum number of concurrent requests of one batch."""
@@ -81,7 +80,7 @@ class Driver(BaseDriver):
         self._threads: list[tuple[threading.Thread, Latch]] = []
         self._surveys: list[threading.Thread] = []
         self._joins_left_s = SURVEY_JOINS_S
-        self._probes: dict[Generator[bool, None, None], None] = {}
+        self._probes: dict[Generator[bool], None] = {}
 
     def _on_fork(self) -> None:
         parents = self._pool
@@ -185,7 +184,9 @@ class Driver(BaseDriver):
         self._notice_fork()
         return own if own in self._own_pools else self._claims_pool
 
-    def claim(self, plan: Plan[T], give_up: Callable[[], Plan[None] | None], pool: Pool | None = None) -> T:
+    def claim[T](
+        self, plan: Plan[T], give_up: Callable[[], Plan[None] | None], pool: Pool | None = None
+    ) -> T:
         def end() -> None:
             with self._lock:
                 self._claimants.pop(ended, None)
@@ -379,7 +380,7 @@ class Driver(BaseDriver):
         if errors:
             raise errors[0]
 
-    def drive(
+    def drive[T](
         self,
         plan: Plan[T],
         interrupt: Latch | None = None,
@@ -459,7 +460,7 @@ def _exchange(pool: Pool, send: Send, interrupt: Latch | None) -> Reply | Failur
     return outcome
 
 
-def _polled(probes: Probes, pool: Pool, lock: threading.RLock) -> Generator[bool, None, None]:
+def _polled(probes: Probes, pool: Pool, lock: threading.RLock) -> Generator[bool]:
     """Run a plan, and yield True wherever it would block."""
     with closing(probes), suppress(StopIteration):
         send = next(probes)

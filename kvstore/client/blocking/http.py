@@ -9,7 +9,7 @@ import socket
 import threading
 from collections.abc import Callable, Generator
 from itertools import product
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from kvstore.base import forks
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from kvstore.base.tls.client import ClientTls
     from kvstore.client.transport.resolver import Resolver
 
-T = TypeVar("T")
 
 CONNECT_S_MAX = 1.0
 LOOK_UPS_S = 0.25
@@ -162,7 +161,7 @@ class Pool:
         finally:
             made.close()
 
-    def _retry(self, attempt: Callable[[], T], timeout_s: float) -> Generator[bool, None, T]:
+    def _retry[T](self, attempt: Callable[[], T], timeout_s: float) -> Generator[bool, None, T]:
         deadline = now_s() + timeout_s
         while True:
             with ignoring(BlockingIOError, *(self._tls.WOULD_BLOCK if self._tls else ())):

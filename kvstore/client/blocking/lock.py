@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, cast, overload
 
 from kvstore.client import arguments, steps
 from kvstore.client.base.lock import BaseLock, calling_frame
@@ -19,9 +19,6 @@ from kvstore.errors import KvError, Locked, LockLost
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
-
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 @with_spans(object, _acquire="lock.acquire")
@@ -116,7 +113,7 @@ class Lock(BaseLock[Held]):
                 self._owners.pop(held, None)
                 held._abandon()
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., Any]](self, function: F) -> F:
         if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError("a lock of Client cannot guard an async def: use a lock of AsyncClient")
 
@@ -137,7 +134,7 @@ class Lock(BaseLock[Held]):
             lapsed.leave()
         return acquire(self._driver, self._named_queue(), options, self._name)
 
-    def _lead(self, job: Callable[[Held], T]) -> T:
+    def _lead[T](self, job: Callable[[Held], T]) -> T:
         if inspect.iscoroutinefunction(job) or not callable(job):
             raise TypeError("the job must be a plain function; for an async def, use AsyncClient")
         supervisor = self._supervisor()
@@ -151,7 +148,7 @@ class Lock(BaseLock[Held]):
                     steps.run(supervisor.outlast(error, self._driver.core))
 
 
-def _finished(function: Callable[..., T], result: T) -> T:
+def _finished[T](function: Callable[..., T], result: T) -> T:
     """Return the result of a function that the lock decorates. Raise an error if the result, such as a
     coroutine, shows that the function's body has not run yet, and so would run without the lock."""
     advice = "its body would run without the lock, so take the lock inside the function"

@@ -2,13 +2,10 @@
 
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
-from typing import TypeVar
 
 from kvstore.core.placement.domains import Domains, minority, units_of
 from kvstore.core.placement.ring import Member
 from kvstore.types import NodeId
-
-Owner = TypeVar("Owner", str, NodeId)
 
 
 def fair_shares(
@@ -36,7 +33,9 @@ def fair_shares(
     return shares
 
 
-def _split(total: Fraction, weights: Mapping[Owner, Fraction], limit: Fraction) -> dict[Owner, Fraction]:
+def _split[Owner: (str, NodeId)](
+    total: Fraction, weights: Mapping[Owner, Fraction], limit: Fraction
+) -> dict[Owner, Fraction]:
     shares: dict[Owner, Fraction] = {}
     open_ = dict(weights)
     while open_:

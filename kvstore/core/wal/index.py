@@ -82,7 +82,7 @@ class Piece(msgspec.Struct, array_like=True, gc=False):
     def block(self) -> tuple[int, int]:
         return self.segment, self.offset // BLOCK_BYTES
 
-    def part(self, first: int, last: int) -> "Piece":
+    def part(self, first: int, last: int) -> Piece:
         entry_bytes = self.entry_bytes * (last - first + 1) // (self.last - self.first + 1)
         return replace(self, first=first, last=last, entry_bytes=entry_bytes, is_closed=True)
 

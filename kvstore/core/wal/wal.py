@@ -83,7 +83,7 @@ class Wal:
         settings: WalSettings,
         identity: bytes,
         check: Callable[[Recovered], None] = lambda recovered: None,
-    ) -> tuple["Wal", Recovered]:
+    ) -> tuple[Wal, Recovered]:
         """Recover the log, or create one, and prepare it for appending.
 
         `identity` names the log's owner. `check` is called with the recovered state before anything is
@@ -374,7 +374,7 @@ class Wal:
     def _write_batch(self, coded: list[Coded], numbers: list[int]) -> BatchLocation:
         segment = self._active
         assert segment is not None, "no segment to write to"
-        rows = list(map(batch.row, coded, numbers))
+        rows = list(map(batch.row, coded, numbers, strict=False))
         payloads = [each[5] for each in coded]
         content, checksum = batch.encode(segment.header.nonce, self._sequence, self._checksum, rows, payloads)
         offset = segment.offset

@@ -2,7 +2,7 @@
 
 from functools import partial
 from itertools import compress
-from typing import Any, Final, NotRequired, Required, TypedDict, TypeVar
+from typing import Any, Final, NotRequired, Required, TypedDict
 
 import msgspec
 
@@ -22,7 +22,6 @@ from kvstore.rules.limits.policy import OnFull, OnOutage
 _CHECK: Final = 'an object with "user", "key", "ip", "endpoint", "tier", "cost" or "limits"'
 _ERRORS: Final = (415, 501, 503, 504)
 
-T = TypeVar("T")
 
 routes = Routes()
 _post = partial(routes.add, "POST", grant=GRANT, body_limit="batch_bytes_max")
@@ -178,7 +177,7 @@ def _may_be_partial(exchange: Exchange) -> bool:
     return asked is not None
 
 
-def _body(exchange: Exchange, kind: type[T], expected: str) -> T:
+def _body[T](exchange: Exchange, kind: type[T], expected: str) -> T:
     backend, request = exchange.service.backend, exchange.request
     backend.guard.check_bytes("the body", "check_bytes_max", len(request.body))
     objects_max = backend.limits.body_objects_max

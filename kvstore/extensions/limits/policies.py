@@ -90,7 +90,7 @@ class Policies:
         """Like `match`, but fast for a check that came before. Call it only on the event loop."""
         try:
             encoded = _encode(check)
-        except (OverflowError, RecursionError):  # JSON allows what MessagePack does not
+        except OverflowError, RecursionError:  # JSON allows what MessagePack does not
             return self.match(check)
         matched = self._known.get(encoded)
         if matched is None:

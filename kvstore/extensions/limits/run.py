@@ -24,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -57,7 +57,6 @@ ROUND_S: Final = 0.1
 """The longest wait for the previous round, so that a failed shard does not delay the other shards."""
 _ONE_VERDICT_LENGTH: Final = 3 + len(CounterVerdict.__struct_fields__)
 
-T = TypeVar("T")
 Ask = Callable[[Part], Coroutine[Any, Any, None]]
 
 
@@ -226,7 +225,7 @@ class Run:
             answered = gather([answered, _ask_all(ask, chunks[first:end])])
         await answered
 
-    def _unless_leaderless(self, shard: ShardId, answered: Promise[T]) -> Promise[T]:
+    def _unless_leaderless[T](self, shard: ShardId, answered: Promise[T]) -> Promise[T]:
         """Stop waiting for a shard without a leader while others have one. The call itself goes on, because
         it may be how this node learns of the leader."""
         if self._leaderless and not answered.is_done and (error := self._leaderless.error_of(shard)):

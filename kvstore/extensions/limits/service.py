@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -41,8 +41,6 @@ ENDPOINT_CHARS: Final = 128
 SHADOW_S: Final = 0.25
 """The longest wait for the counters of shadow policies (which report but never refuse). It is half of the
 silence after which client-side limiters assume an outage."""
-
-T = TypeVar("T")
 
 
 class RateLimits:
@@ -194,7 +192,7 @@ class RateLimits:
         copy = self.documents.copy
         return may_be_partial and not copy.is_complete and copy.lacks_only_leaders
 
-    async def _match(self, sender: CallerFields, match: Callable[[], T], deadline: float) -> T:
+    async def _match[T](self, sender: CallerFields, match: Callable[[], T], deadline: float) -> T:
         """Call `match`, in a thread if it could block the event loop."""
         if self._comparisons(sender) <= COMPARISONS_ON_LOOP:
             return match()

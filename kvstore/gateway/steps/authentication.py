@@ -33,7 +33,7 @@ class Authentication:
         token = bearer_token(call.request.headers)
         try:
             call.principal = self._verifier.verify(token, self._wall_s())
-        except (UnknownKey, StoreUnavailable):
+        except UnknownKey, StoreUnavailable:
             fetched = self._verifier.fetch_keys()
             if fetched is None:
                 raise

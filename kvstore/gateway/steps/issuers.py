@@ -24,6 +24,6 @@ class ByIssuer:
         token = bearer_token(call.request.headers)
         try:
             step = self._steps[json.loads(urlsafe_b64decode(token.split(".")[1] + "=="))["iss"]]
-        except (ValueError, LookupError, TypeError, RecursionError):
+        except ValueError, LookupError, TypeError, RecursionError:
             raise Unauthenticated("invalid token: it names no known issuer", error="invalid_token") from None
         return step(call)

@@ -117,7 +117,7 @@ class JwtVerifier:
             from_s, until_s = float(claims.get("nbf", 0)), float(claims["exp"])
         except jwt.PyJWTError as error:
             raise _refused(str(error)[:200]) from None
-        except (ValueError, TypeError, RecursionError, OverflowError):
+        except ValueError, TypeError, RecursionError, OverflowError:
             raise _refused("it cannot be read") from None
         if claims.get("iss") not in self._issuers:
             raise _refused("Invalid issuer" if "iss" in claims else 'Token is missing the "iss" claim')
@@ -152,7 +152,7 @@ class JwtVerifier:
                         "verify_iat": False,
                     },
                 )
-            except (jwt.InvalidSignatureError, jwt.InvalidKeyError):
+            except jwt.InvalidSignatureError, jwt.InvalidKeyError:
                 continue
         raise UnknownKey("invalid token: it was not signed by a known key", error="invalid_token")
 
@@ -163,7 +163,7 @@ def _read_key(jwk: Any, allowed: list[str]) -> _Key | None:
         material = jwt.PyJWK(jwk).key
         is_for_signatures = jwk.get("use") in (None, "sig") and "verify" in (jwk.get("key_ops") or ["verify"])
         family = _FAMILIES.get(jwk["kty"], ()) if is_for_signatures else ()
-    except (jwt.PyJWTError, ValueError, KeyError, TypeError, AttributeError):
+    except jwt.PyJWTError, ValueError, KeyError, TypeError, AttributeError:
         return None
     if hasattr(material, "public_key"):  # the JWKS contains a private key
         material = material.public_key()

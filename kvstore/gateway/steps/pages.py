@@ -154,12 +154,12 @@ def _valid_json(body: bytes) -> bytes | None:
     """Return the body as valid UTF-8, or None if a browser would not read it as JSON."""
     try:
         msgspec.json.decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         # Browsers also take a byte order mark, invalid UTF-8, lone surrogates and numbers of any size.
         text = body.decode("utf-8-sig", "replace")
         try:
             json.loads(text, parse_int=str, parse_constant=int)  # `int` refuses NaN and Infinity
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
         return text.encode()
     return body

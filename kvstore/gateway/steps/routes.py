@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Generic, TypeVar
 
 from kvstore.base.http.messages import Request
 from kvstore.errors import InvalidArgument, MethodNotAllowed
@@ -11,10 +10,8 @@ from kvstore.gateway.problems import NoRoute
 from kvstore.gateway.steps.paths import host_of
 from kvstore.rules.patterns import Pattern, canonical_path, caseless
 
-T = TypeVar("T")
 
-
-class Routes(Generic[T]):
+class Routes[T]:
     """An ordered list of patterns, like `POST /api/*`, each with its destination. `hosts` restricts patterns
     to one host each. A host is in lower case, and may begin with `*.`. `demands` has what each route asks of
     its callers, from `Settings.demands_of`."""

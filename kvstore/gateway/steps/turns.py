@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import math
 from collections import Counter, OrderedDict
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class Turns(Generic[T]):
+class Turns[T]:
     """Each caller has a line of waiting items. All methods but `set_share` take constant time."""
 
     def __init__(self) -> None:

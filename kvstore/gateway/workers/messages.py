@@ -6,13 +6,10 @@ socket closes, so no worker outlives its supervisor."""
 from __future__ import annotations
 
 from asyncio import StreamReader, StreamWriter
-from typing import TypeVar
 
 import msgspec
 
 from kvstore.gateway.monitoring.admin import Readiness
-
-T = TypeVar("T")
 
 
 class Start(msgspec.Struct, frozen=True):
@@ -44,7 +41,7 @@ def send(writer: StreamWriter, message: Start | Report) -> None:
     writer.write(len(content).to_bytes(4, "big") + content)
 
 
-async def receive(reader: StreamReader, kind: type[T]) -> T:
+async def receive[T](reader: StreamReader, kind: type[T]) -> T:
     """Raises: EOFError or ConnectionError, if the other process has closed the socket."""
     size = int.from_bytes(await reader.readexactly(4), "big")
     return msgspec.msgpack.decode(await reader.readexactly(size), type=kind)

@@ -53,7 +53,7 @@ class WorkerProcess:
                 await self._collect_reports(reader, writer)
             except TimeoutError:
                 self.send_signal(signal.SIGKILL)
-            except (EOFError, ConnectionError):
+            except EOFError, ConnectionError:
                 pass  # the process is ending
         if self.report is not None:
             on_end(self.report.samples)

@@ -99,7 +99,7 @@ class Aside:
         self._files.remove_tree(path)
         try:
             yield
-        except (DiskFull, Fatal, OSError):
+        except DiskFull, Fatal, OSError:
             self._files.remove_tree(path)
             raise
 
@@ -121,7 +121,7 @@ class Aside:
         try:
             if tail.first_index is not None:
                 self._writer.catch_up(path, tail)
-        except (DiskFull, DiskFailed):
+        except DiskFull, DiskFailed:
             raise
         except Fatal as error:
             log.warning("%s is kept without the rest of its log: %s", path, error)

@@ -89,7 +89,7 @@ class OutageMeter:
             entry = commands.payload(clock_ms, [commands.encode(None, [op])])
             try:
                 _term, self._logged_index = self._core.propose((entry,))
-            except (NotLeader, ProposalDropped):
+            except NotLeader, ProposalDropped:
                 return False
             self.clear(now)
         return True

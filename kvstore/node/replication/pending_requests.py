@@ -1,22 +1,19 @@
 """Matches the replies of other nodes with the requests that wait for them."""
 
 from collections.abc import Callable, Iterable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from kvstore.base.runtime.promises import Promise
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.types import NodeId
 
 
-class _Reply(Protocol):
+class Numbered(Protocol):
     @property
     def id(self) -> int: ...
 
 
-Reply = TypeVar("Reply", bound=_Reply)
-
-
-class PendingRequests(Generic[Reply]):
+class PendingRequests[Reply: Numbered]:
     """The unanswered requests of one kind. This class gives out their ids, and the caller sends them. Pass a
     random `last_id`, so that late replies from before a restart match no request."""
 

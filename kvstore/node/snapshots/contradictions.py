@@ -152,5 +152,5 @@ def _value_of(head: bytes, engine: Engine) -> bytes | None:
     out of one, without a new version."""
     try:
         return records.value_and_attributes(head, engine)[0]
-    except (msgspec.MsgspecError, TypeError, IndexError):
+    except msgspec.MsgspecError, TypeError, IndexError:
         return None

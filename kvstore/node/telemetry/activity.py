@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from heapq import nlargest
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.core.wire.peer import ActivityReply, HotKey, SlowRequest
 from kvstore.reserved import GATEWAY
@@ -25,7 +25,6 @@ SLOW_S: Final = 0.1
 SLOW_REQUESTS_MAX: Final = 128
 SLOW_AGE_S_MAX: Final = 900.0
 
-T = TypeVar("T")
 Counts = dict[bytes, list[int]]
 """The estimated reads and writes of each key."""
 
@@ -49,7 +48,7 @@ class Activity:
         if not self._left:
             self._sample(((key, is_write),))
 
-    def note_all(self, items: Sequence[T], uses_of: Callable[[T], Iterable[tuple[bytes, bool]]]) -> None:
+    def note_all[T](self, items: Sequence[T], uses_of: Callable[[T], Iterable[tuple[bytes, bool]]]) -> None:
         """Notes the keys of many items. `uses_of` gives an item's keys and whether each is written, and is
         called only for sampled items."""
         passed = 0

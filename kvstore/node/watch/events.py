@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -12,8 +12,6 @@ from kvstore.node.watch.positions import At, before
 from kvstore.store.kv.ops import Item
 from kvstore.store.kv.queries import ChangeRow
 from kvstore.types import ShardId
-
-T = TypeVar("T")
 
 
 class Event(msgspec.Struct, eq=False):
@@ -57,7 +55,7 @@ class Events(list[Event]):
         self.extend(events)
         self._results: dict[Hashable, Any] = {}
 
-    def shared(self, name: Hashable, make: Callable[..., T], *arguments: Any) -> T:
+    def shared[T](self, name: Hashable, make: Callable[..., T], *arguments: Any) -> T:
         """Call `make` only for the first watch. `name` must hold all else that its result depends on."""
         result: T | None = self._results.get(name)
         if result is None:

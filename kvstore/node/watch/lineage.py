@@ -11,14 +11,11 @@ A node that gets a list from a newer map than its own asks the shards before it 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TypeVar
 
 from kvstore.core.placement import ShardMap
 from kvstore.core.placement.hashing import TOKEN_BITS
 from kvstore.errors import Compacted
 from kvstore.types import ShardId
-
-T = TypeVar("T")
 
 
 class UnknownShards(Compacted):
@@ -26,7 +23,9 @@ class UnknownShards(Compacted):
     a split yet, or the data was restored into a cluster with a different number of shards."""
 
 
-def inherit(values: Mapping[ShardId, T], shard_map: ShardMap, wanted: Iterable[ShardId]) -> dict[ShardId, T]:
+def inherit[T](
+    values: Mapping[ShardId, T], shard_map: ShardMap, wanted: Iterable[ShardId]
+) -> dict[ShardId, T]:
     """Return the value of each wanted shard, or else of its nearest ancestor. Shards with neither are left
     out."""
     found = {}
@@ -39,7 +38,7 @@ def inherit(values: Mapping[ShardId, T], shard_map: ShardMap, wanted: Iterable[S
     return found
 
 
-def spread(values: Sequence[T], shard_map: ShardMap, shards: Iterable[ShardId]) -> Sequence[T]:
+def spread[T](values: Sequence[T], shard_map: ShardMap, shards: Iterable[ShardId]) -> Sequence[T]:
     """Return the list for the `values` of `shards`, which cover all hash tokens in order. The shards may be
     living or sealed in `shard_map`."""
     if len(values) == 1 << shard_map.bits:
@@ -49,7 +48,7 @@ def spread(values: Sequence[T], shard_map: ShardMap, shards: Iterable[ShardId]) 
     return [value for value, depth in zip(values, depths, strict=True) for _ in range(1 << (deepest - depth))]
 
 
-def collapse(
+def collapse[T](
     entries: Sequence[T], shard_map: ShardMap, wanted: Iterable[ShardId], what: str
 ) -> dict[ShardId, T]:
     """Return the value of each wanted shard in a list from `spread`. `what` names the list in errors.

@@ -72,7 +72,7 @@ def revision_of(at: At) -> int:
 
 def seal_all(ats: Sequence[At], ahead: Iterable[Ahead] = ()) -> str:
     """Encode a position for all shards. Both arguments are lists as `spread` returns them."""
-    return api.seal("pos", list(map(_packed, ats, ahead or repeat(()))))
+    return api.seal("pos", list(map(_packed, ats, ahead or repeat(()), strict=False)))
 
 
 def seal_some(ats: Mapping[ShardId, At], ahead: Mapping[ShardId, Ahead] | None = None) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final, Protocol, TypeVar, runtime_checkable
+from typing import Final, Protocol, runtime_checkable
 
 from kvstore.base.runtime.promises import Promise
 from kvstore.node.meta.access import Credentials
@@ -21,8 +21,6 @@ from kvstore.types import ShardId
 
 MESSAGES_PER_TURN: Final = 64
 """A stream yields to the event loop after this many messages from its client."""
-
-T = TypeVar("T")
 
 
 class Channel(Protocol):
@@ -200,7 +198,7 @@ class EtcdCall:
         self.port.headers.fill(response.header, revision)
         return response
 
-    def resume(self, step: Callable[[T], None], value: T | None, error: BaseException | None) -> None:
+    def resume[T](self, step: Callable[[T], None], value: T | None, error: BaseException | None) -> None:
         """Continue a handler that uses callbacks: pass `value` to `step`, or fail the call with `error` if
         there is no value. This never raises, so `partial(call.resume, step)` can serve as a `Done`
         callback."""

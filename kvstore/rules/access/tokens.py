@@ -64,7 +64,7 @@ def token_in(authorization: str | None) -> str | None:
     if scheme.lower() == "basic":
         try:
             token = b64decode(token, validate=True).decode().partition(":")[2]
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             return None
     elif scheme.lower() != "bearer":
         return None

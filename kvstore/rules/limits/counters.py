@@ -156,7 +156,9 @@ class Counters:
             self.bytes_reserved -= reserved_bytes(len(subject), state)
 
 
-def to_evict(candidates: list[tuple[AnyStr, bytes]], now_ms: int, is_strict: bool) -> AnyStr | None:
+def to_evict[AnyStr: (bytes, str)](
+    candidates: list[tuple[AnyStr, bytes]], now_ms: int, is_strict: bool
+) -> AnyStr | None:
     """Choose among subjects and their states the one whose counter may make room for a new one."""
     if is_strict:
         return next((subject for subject, state in candidates if end_ms(state) <= now_ms), None)

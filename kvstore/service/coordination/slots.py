@@ -125,7 +125,7 @@ def record_in(value: bytes) -> Record | None:
     try:
         record = msgspec.json.decode(value, type=Record)
         record.next_slot_s  # noqa: B018 - parses the cron expression
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, InvalidArgument):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError, InvalidArgument:
         return None
     return record
 

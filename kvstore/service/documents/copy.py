@@ -15,7 +15,7 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -45,16 +45,13 @@ FRESH_FOR_S: Final = 1.0
 SMALL_BYTES: Final = 1024
 """A document up to this size is parsed on the event loop, and a larger one in a thread."""
 
-T = TypeVar("T")
-R = TypeVar("R")
-
 
 class Document(NamedTuple):
     value: bytes
     revision: int
 
 
-class DocumentCopy(Generic[T]):
+class DocumentCopy[T]:
     """Implements `node.watch.watcher.Listener`. A document's name is its key without the prefix."""
 
     wants_prev = False
@@ -298,7 +295,7 @@ class DocumentCopy(Generic[T]):
             notify(text)
 
 
-async def run_parser(parse: Callable[[], R], size: int, slices: Slices) -> R:
+async def run_parser[R](parse: Callable[[], R], size: int, slices: Slices) -> R:
     """Run `parse` for a document of `size` bytes without blocking the event loop for long."""
     if size > SMALL_BYTES:
         return await slices.in_thread(parse, "documents")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -35,8 +35,6 @@ WAIT_ANSWER_S: Final = 5.0
 Read = ReadAnswer[Item | None]
 """The answer to a get. Its value is None if the key is absent, and its clock is the one by which the shard's
 keys expire."""
-
-T = TypeVar("T")
 
 
 class Written(msgspec.Struct, frozen=True):
@@ -146,7 +144,7 @@ class Keys:
         else:
             self._write(shard, key, checked, context, on_written)
 
-    def _only_if_stored(self, key: bytes, done: Done[T], finds_nothing: Callable[[T], bool]) -> Done[T]:
+    def _only_if_stored[T](self, key: bytes, done: Done[T], finds_nothing: Callable[[T], bool]) -> Done[T]:
         def on_answer(answer: T | None, error: BaseException | None) -> None:
             if answer is not None and finds_nothing(answer):
                 answer, error = None, self._guard.long_key(key)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from kvstore.base.runtime.promises import gather, spawn
 from kvstore.core.placement import ShardMap
@@ -14,7 +13,6 @@ from kvstore.node.watch.lineage import UnknownShards, inherit
 from kvstore.store.kv.queries import Revision, Revisions
 from kvstore.types import ShardId
 
-T = TypeVar("T")
 Choose = Callable[[ShardMap], Sequence[ShardId]]
 """Returns the living shards of a map that a request needs."""
 
@@ -36,7 +34,7 @@ async def read_revisions(router: Router, choose: Choose, deadline: float) -> dic
         await gather([spawn(ask(shard)) for shard in shards if shard not in found])
 
 
-async def locate_in_shards(
+async def locate_in_shards[T](
     router: Router,
     choose: Choose,
     locate: Callable[[ShardMap, Sequence[ShardId]], dict[ShardId, T]],

@@ -528,7 +528,7 @@ class Faults:
             return False  # as `Moves.propose` does
         try:
             replica.core.propose_configuration(change)
-        except (NotLeader, ProposalDropped, InvalidArgument):
+        except NotLeader, ProposalDropped, InvalidArgument:
             return False
         self._demoted.update((shard, each) for each in change.learners)
         host.mark_dirty(replica)

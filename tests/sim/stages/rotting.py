@@ -14,7 +14,7 @@ from chaos.faults.rot import flip
 from kvstore import phrases
 from kvstore.errors import Corrupt
 from kvstore.files import OsFiles
-from kvstore.store import RocksEngines
+from kvstore.store.engine.rocks import RocksEngines
 from kvstore.types import NodeId, ShardId
 from tests.sim.stages.script import N1, Script
 from tests.sim.world.real_tablets import put_on_rocksdb

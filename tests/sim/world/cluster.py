@@ -413,7 +413,7 @@ class SimCluster:
         for _thread, work in process.runtime.in_progress:
             try:
                 work()
-            except (Crashed, Exception):  # noqa: BLE001 - the process is dead, so its errors do not matter
+            except Crashed, Exception:  # noqa: BLE001 - the process is dead, so its errors do not matter
                 self.count("work_torn")
         files.on_step = None
 

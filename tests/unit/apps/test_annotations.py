@@ -2,8 +2,6 @@
 
 # ruff: noqa: F811 - fixtures
 
-import sys
-
 import pytest
 
 from kvstore.client import Client

@@ -54,7 +54,7 @@ class ScriptedServer:
                 ]
                 writer.write("\r\n".join([*lines, "", ""]).encode() + body)
                 await writer.drain()
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         finally:
             writer.close()

@@ -94,7 +94,7 @@ def keeping(ttl_s: float = 9.0) -> tuple[Stage, HeldClaim]:
 def giving_back(late_s: float, *, has_token: bool) -> Stage:
     """Release a claim with a TTL of 9 s, the given time after it was made."""
 
-    def make(stage: Stage) -> Generator[Any, Event, None]:
+    def make(stage: Stage) -> Generator[Any, Event]:
         claim = HeldClaim(keep_lease("L"), 9.0, 0.0, lambda: late_s, has_token=has_token)
         return claim.release(plain_core(is_routing=False), revoke("L"), 5.0, Event(late_s, 0.5))
 

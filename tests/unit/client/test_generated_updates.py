@@ -29,7 +29,7 @@ MAKERS = {
 class Model(NamedTuple):
     form: str
     kind: object
-    inner: "Model | None"
+    inner: Model | None
     id: str | None = None
 
 

@@ -103,7 +103,7 @@ class Copier:
         self.target.unfinished.append(draft.name)
         try:
             self._build(Key(name, kind), draft)
-        except (Changed, LeftOut):
+        except Changed, LeftOut:
             self.target.delete_unfinished()
             raise
         self.target.unfinished.remove(draft.name)

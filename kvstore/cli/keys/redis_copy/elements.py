@@ -9,7 +9,7 @@ import heapq
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import chain, groupby
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from kvstore import phrases
 from kvstore.cli.keys.redis_copy.connection import OVERSIZED, Error, Words, fields_of
@@ -25,8 +25,6 @@ _GUESSED_ELEMENT_BYTES = 256
 _WORD_BYTES = 32
 """The overhead of each argument in a write, in addition to its length."""
 _LAST_ID = (1 << 128) - 1
-
-_Item = TypeVar("_Item")
 
 
 class Key(NamedTuple):
@@ -69,7 +67,7 @@ class LeftOut(Exception):
 def sort_by_size(source: Readable, names: list[bytes]) -> tuple[Iterator[list[Key]], list[bytes]]:
     """Returns the small keys in batches for `read_whole`, and the names of the others."""
     kinds = source.exchange([[b"TYPE", name] for name in names])
-    keys = [key for key in map(Key, names, kinds) if key.kind in KINDS]
+    keys = [key for key in map(Key, names, kinds, strict=False) if key.kind in KINDS]
     lengths = source.exchange([[KINDS[key.kind].length, key.name] for key in keys])
     small = {}
     for key, length in zip(keys, lengths, strict=True):
@@ -99,9 +97,9 @@ def pieces(found: Iterable[Element], bytes_max: int = BYTES_AT_ONCE) -> Iterator
     return _batches(((each, sum(map(len, each)) + _WORD_BYTES * len(each)) for each in found), bytes_max)
 
 
-def _batches(sized: Iterable[tuple[_Item, int]], bytes_max: int) -> Iterator[list[_Item]]:
+def _batches[Item](sized: Iterable[tuple[Item, int]], bytes_max: int) -> Iterator[list[Item]]:
     """Groups items into batches of at most `bytes_max`. A larger item is a batch by itself."""
-    batch, batch_bytes = list[_Item](), 0
+    batch, batch_bytes = list[Item](), 0
     for item, size in sized:
         if batch and (len(batch) == ELEMENTS_AT_ONCE or batch_bytes + size > bytes_max):
             yield batch

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import cache, partial
-from typing import Any, Generic
+from typing import Any
 
 import msgspec
 
@@ -75,7 +75,7 @@ class WriteReply(msgspec.Struct, array_like=True):
     clock_ms: int
 
 
-class ReadReply(msgspec.Struct, Generic[A], array_like=True):
+class ReadReply[A](msgspec.Struct, array_like=True):
     value: A
     clock_ms: int
     staleness_s: float | None

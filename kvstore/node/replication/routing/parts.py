@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import compress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -24,8 +24,6 @@ from kvstore.types import ShardId
 
 if TYPE_CHECKING:
     from kvstore.node.replication.routing.router import Router
-
-T = TypeVar("T")
 
 
 class Part(msgspec.Struct, frozen=True, gc=False):
@@ -89,7 +87,7 @@ def numbered(
     return parts
 
 
-async def ask_by_key(
+async def ask_by_key[T](
     router: Router, keys: Sequence[bytes], ask: Callable[[Part], Awaitable[T]]
 ) -> list[tuple[Part, T]]:
     """Call `ask` for each shard's part of `keys`, all at once, and return the parts with their answers. If
@@ -99,7 +97,7 @@ async def ask_by_key(
     return await _ask_parts(router, keys, ask, parts)
 
 
-async def _ask_parts(
+async def _ask_parts[T](
     router: Router, keys: Sequence[bytes], ask: Callable[[Part], Awaitable[T]], parts: list[Part]
 ) -> list[tuple[Part, T]]:
     """As a recursive closure this would form a cycle, and keep the request until the collector runs."""
@@ -114,7 +112,7 @@ async def _ask_parts(
     return [each for answers in await gather(spawn(ask_one(part)) for part in parts) for each in answers]
 
 
-async def ask_shards(
+async def ask_shards[T](
     router: Router,
     shards: Iterable[ShardId],
     ask: Callable[[ShardId, bool], Awaitable[T]],

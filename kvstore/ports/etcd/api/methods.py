@@ -13,15 +13,13 @@ A stream ends when its handler returns. What a handler raises becomes the call's
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvstore.ports.etcd.api.messages import pb
 
 VERSION: Final = "3.5.24"
 """The version of etcd that the port reports. Clients choose by it which features to use, and kubeadm 1.34
 refuses an earlier one."""
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Method(NamedTuple):
@@ -111,7 +109,7 @@ class Handler(NamedTuple):
 class Handlers(dict[str, Handler]):
     """The handlers of one module, by the name of their method. `dispatch.py` lists the modules."""
 
-    def add(self, name: str, *, is_public: bool = False) -> Callable[[F], F]:
+    def add[F: Callable[..., Any]](self, name: str, *, is_public: bool = False) -> Callable[[F], F]:
         assert name in METHODS, f"there is no method {name}"
 
         def register(run: F) -> F:

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvstore.base.runtime.protocols import Runtime
-
-T = TypeVar("T")
 
 WAIT_S: Final = 0.04
 """The longest delay of a batch; the next one of its stream waits behind it. The shortest TTL is 50 times as
@@ -24,7 +22,7 @@ PAUSE_S: Final = 1.0
 this long."""
 
 
-class Renewals(Generic[T]):
+class Renewals[T]:
     def __init__(self, runtime: Runtime, send: Callable[[list[T]], None]) -> None:
         self._runtime = runtime
         self._send = send

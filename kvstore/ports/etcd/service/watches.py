@@ -190,7 +190,7 @@ class WatchStream:
             try:
                 state = await self._space.state(self._context.deadline)
                 self.revision = max(self.revision, state.revision)
-            except (Unavailable, ReadTimeout, Overloaded, OutcomeUnknown):
+            except Unavailable, ReadTimeout, Overloaded, OutcomeUnknown:
                 await sleep(self._backend.runtime, RETRY_S)
         return state if self._is_open else None
 

@@ -72,7 +72,7 @@ class BlockDecoder:
                     (name, value, size), at = self._field(block, at)
                 headers[name] = value
                 total += size
-        except (IndexError, HPACKDecodingError):
+        except IndexError, HPACKDecodingError:
             raise _malformed() from None
         if total > bytes_max:
             raise Violation(ENHANCE_YOUR_CALM, f"the headers have more than {bytes_max} bytes")

@@ -113,7 +113,7 @@ def _scalar(name: str, kind: Any, value: Any) -> Any:
         try:
             encoded = value.encode()
             return value if kind == STRING else _from_base64(encoded.translate(None, b"\r\n"))
-        except (AttributeError, ValueError):
+        except AttributeError, ValueError:
             raise _expected(name, "a string" if kind == STRING else "base64", value) from None
     names = getattr(kind, "__members__", {})
     if isinstance(value, str):

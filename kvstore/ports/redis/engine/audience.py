@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Sequence
 from enum import Enum, IntFlag
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore.ports.redis.engine import globs
 from kvstore.ports.redis.engine.outcomes import Work
@@ -31,9 +31,9 @@ class Route(IntFlag):
     KEYEVENT = 4
 
 
-Pace: TypeAlias = Callable[[int], Sequence[None]]
+type Pace = Callable[[int], Sequence[None]]
 """Takes the amount of work just done, and returns a pause to `yield from` if the event loop needs a turn."""
-MayUse: TypeAlias = Callable[[bytes], bool]
+type MayUse = Callable[[bytes], bool]
 """Takes a channel, and returns whether the caller may see it and publish on it."""
 
 
@@ -75,7 +75,7 @@ class Counts:
         return total
 
 
-Audience: TypeAlias = Sequence[Counts]
+type Audience = Sequence[Counts]
 """The subscriber counts of each node. They may change while a command yields to the event loop."""
 
 

@@ -20,7 +20,7 @@ by comparing it with the wall clock.
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
@@ -87,7 +87,6 @@ class Pending(Struct, frozen=True, gc=False):
         return self.id.to_bytes(ID_BYTES) + _encode(rest)
 
 
-R = TypeVar("R", bound=_Record)
 _encode: Final = msgpack.Encoder().encode
 _decode_pending: Final = msgpack.Decoder(tuple[int, int, int]).decode
 
@@ -96,7 +95,7 @@ def _pending_of(item: bytes) -> Pending:
     return Pending(id_of(item), *_decode_pending(item[ID_BYTES:]))
 
 
-class _Part(Generic[R]):
+class _Part[R: _Record]:
     def __init__(self, database: Database, id_: bytes, shape: type[R]) -> None:
         self.database = database
         self.id = id_
@@ -171,17 +170,17 @@ class Groups:
     def __len__(self) -> int:
         return self._names.tree.size
 
-    def __iter__(self) -> Iterator[tuple[bytes, "Group"]]:
+    def __iter__(self) -> Iterator[tuple[bytes, Group]]:
         return ((name, Group(self._stream, number)) for name, number in self._names)
 
-    def find(self, name: bytes) -> "Group | None":
+    def find(self, name: bytes) -> Group | None:
         number = self._names.number_of(name)
         return None if number is None else Group(self._stream, number)
 
-    def create(self, name: bytes) -> Work["Group"]:
+    def create(self, name: bytes) -> Work[Group]:
         return Group(self._stream, (yield from self._names.add(name)))
 
-    def destroy(self, name: bytes, group: "Group") -> Work[None]:
+    def destroy(self, name: bytes, group: Group) -> Work[None]:
         group.drop()
         yield from self._names.remove(name)
 

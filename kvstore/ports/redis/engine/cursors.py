@@ -49,11 +49,11 @@ class Walk(Struct, frozen=True):
     """The rows may have only the beginnings of their values, as in `Database.find`."""
 
     @classmethod
-    def of_keys(cls, database: Database) -> "Walk":
+    def of_keys(cls, database: Database) -> Walk:
         return cls(database, layout.KEYS, KEY_SEGMENTS, is_brief=True)
 
     @classmethod
-    def of_members(cls, database: Database, header: Collection, is_brief: bool = False) -> "Walk":
+    def of_members(cls, database: Database, header: Collection, is_brief: bool = False) -> Walk:
         segments = min(1 + header.removed // _REMOVED_PER_SEGMENT, _SEGMENTS_MAX)
         return cls(database, header.members, segments, is_brief)
 

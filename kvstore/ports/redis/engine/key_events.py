@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import takewhile
 from types import GeneratorType
-from typing import Final, NamedTuple, TypeAlias, cast
+from typing import Final, NamedTuple, cast
 
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.audience import Route
@@ -83,9 +83,9 @@ class _Ran(NamedTuple):
         return map(self.change, self.before)
 
 
-_Events: TypeAlias = Iterator[tuple[bytes, bytes]]
+type _Events = Iterator[tuple[bytes, bytes]]
 """Keyspace notifications, each as (event name, key)."""
-_Rule: TypeAlias = Callable[[_Ran], _Events]
+type _Rule = Callable[[_Ran], _Events]
 
 
 class NotifyingDatabase(Database):

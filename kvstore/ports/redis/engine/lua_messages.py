@@ -1,7 +1,6 @@
 """The requests that commands send to the Lua interpreter, and its answers. Each request has one answer."""
 
 from collections.abc import Sequence
-from typing import TypeAlias
 
 from msgspec import Struct
 
@@ -67,5 +66,5 @@ class Killed(_Message, frozen=True):
     reason: str
 
 
-LuaRequest: TypeAlias = Compile | Run | Resume
-LuaAnswer: TypeAlias = RedisCall | Finished | Invalid | Killed
+type LuaRequest = Compile | Run | Resume
+type LuaAnswer = RedisCall | Finished | Invalid | Killed

@@ -3,17 +3,15 @@
 import heapq
 from collections.abc import Callable
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.outcomes import Work
 
-T = TypeVar("T")
-
 _RUN_ITEMS: Final = 1000
 
 
-def sort(
+def sort[T](
     database: Database, items: list[T], key: Callable[[T], Any], *, reverse: bool = False
 ) -> Work[list[T]]:
     """Returns the same as `sorted`, but yields to the event loop while it sorts."""

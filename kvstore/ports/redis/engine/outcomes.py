@@ -1,15 +1,13 @@
 """What a command's handler may yield or return besides a reply."""
 
 from collections.abc import Generator, Sequence
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from msgspec import Struct
 
 from kvstore.ports.redis.engine.replies import NULL_ARRAY, Reply
 
-T = TypeVar("T")
-
-Work: TypeAlias = Generator[Any, Any, T]
+type Work[T] = Generator[Any, Any, T]
 """A running command. It yields `PAUSE`, or a request to the Lua process, whose answer is sent back in."""
 
 PAUSE: Final = None
@@ -36,10 +34,10 @@ class Unfinished(Struct, frozen=True):
     """FLUSHDB has deleted only some of the keys. The shard's leader deletes the rest in the background."""
 
 
-Outcome: TypeAlias = "Reply | Blocked | Unfinished"
+type Outcome = "Reply | Blocked | Unfinished"
 
 
-def finish(work: Work[T]) -> T:
+def finish[T](work: Work[T]) -> T:
     """Runs a command to its end without pausing. The command must not need the Lua process."""
     try:
         while True:

@@ -1,13 +1,13 @@
 """The records of one database, as commands see them."""
 
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from kvstore.ports.redis.engine.audience import Audience
 
-Record: TypeAlias = tuple[bytes, int | None]
+type Record = tuple[bytes, int | None]
 """A value, and when it expires in milliseconds of the shard's clock (None if never)."""
 
-Row: TypeAlias = tuple[bytes, bytes, int | None]
+type Row = tuple[bytes, bytes, int | None]
 """A key, its value, and when it expires (None if never)."""
 
 

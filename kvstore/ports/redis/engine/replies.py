@@ -1,7 +1,7 @@
 """The types of replies, and their encoding in RESP2 and RESP3."""
 
 from collections.abc import Iterator, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec import Struct
 
@@ -40,25 +40,25 @@ class NullArray(Struct, frozen=True):
 class Map(Struct, frozen=True):
     """A map reply. `items` alternates keys and values."""
 
-    items: Sequence["Reply"]
+    items: Sequence[Reply]
 
 
 class Pairs(Struct, frozen=True):
     """A list of pairs, given flat. RESP2 sends it flat, and RESP3 as an array of two-element arrays."""
 
-    items: Sequence["Reply"]
+    items: Sequence[Reply]
 
 
 class Set(Struct, frozen=True):
-    items: Sequence["Reply"]
+    items: Sequence[Reply]
 
 
 class Push(Struct, frozen=True):
-    items: Sequence["Reply"]
+    items: Sequence[Reply]
 
 
-_Simple: TypeAlias = Status | Error | Double | Verbatim | NullArray
-Reply: TypeAlias = "bytes | int | _Simple | Encoded | Sequence[Reply] | Map | Pairs | Set | Push | None"
+type _Simple = Status | Error | Double | Verbatim | NullArray
+type Reply = "bytes | int | _Simple | Encoded | Sequence[Reply] | Map | Pairs | Set | Push | None"
 
 OK: Final = Status(b"OK")
 NULL_ARRAY: Final = NullArray()

@@ -45,7 +45,7 @@ class _Node:
     def receive(self) -> LuaRequest:
         try:
             request: LuaRequest = self._decode(self._read(int.from_bytes(self._read(LENGTH_BYTES))))
-        except (OSError, DecodeError):
+        except OSError, DecodeError:
             os._exit(0)
         return request
 

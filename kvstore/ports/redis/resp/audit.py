@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from kvstore.node.telemetry.audit import UNKNOWN, Act
 from kvstore.ports.redis.engine.replies import CommandError
@@ -12,8 +12,6 @@ from kvstore.ports.redis.service.error_replies import outcome_of
 
 if TYPE_CHECKING:
     from kvstore.ports.redis.resp.connection import CommandContext, Connection
-
-T = TypeVar("T")
 
 
 def begin_act(connection: Connection, command: Command, context: CommandContext | None = None) -> Act:
@@ -24,7 +22,7 @@ def begin_act(connection: Connection, command: Command, context: CommandContext 
     return act.note(database=connection.database if command.name == "flushdb" else None)
 
 
-async def audited(connection: Connection, command: Command, work: Awaitable[T]) -> T:
+async def audited[T](connection: Connection, command: Command, work: Awaitable[T]) -> T:
     """Awaits a command that the connection answers itself, and writes its audit line."""
     with begin_act(connection, command) as act:
         try:

@@ -36,7 +36,7 @@ class HeadStart:
         """The opening calls of each script, by its source. A script is added only after it has run once,
         which proves that it compiles."""
         self._known_bytes = 0
-        self._steps: Generator[RedisCall | Run, bytes, None] | None = None
+        self._steps: Generator[RedisCall | Run, bytes] | None = None
         """Not None while a script's opening calls run."""
 
     def ask(self, request: LuaRequest) -> Promise[LuaAnswer]:
@@ -65,7 +65,7 @@ class HeadStart:
                 self._known, self._known_bytes = {}, 0
 
 
-def _steps_of(run: Run, calls: opening_calls.OpeningCalls) -> Generator[RedisCall | Run, bytes, None]:
+def _steps_of(run: Run, calls: opening_calls.OpeningCalls) -> Generator[RedisCall | Run, bytes]:
     """Yields each opening call and receives its reply. Finally it yields the `Run` request for Lua, which
     includes those replies."""
     answered, byte_count = [], 0

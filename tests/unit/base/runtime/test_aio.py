@@ -7,7 +7,7 @@ import time
 from kvstore.base.runtime.aio import AioRuntime, boottime
 
 
-async def finished(condition: "asyncio.Event") -> None:
+async def finished(condition: asyncio.Event) -> None:
     async with asyncio.timeout(30):
         await condition.wait()
 

@@ -182,7 +182,7 @@ class Chaos:
         target = self.random.choice(list(self.group.replicas))
         try:
             replica.living.transfer_leadership(target)
-        except (NotLeader, InvalidArgument):
+        except NotLeader, InvalidArgument:
             return
         self.reached.add("transfer")
 
@@ -198,7 +198,7 @@ class Chaos:
         change = Change(**{part: tuple(sorted(ids)) for part, ids in names.items()})
         try:
             core.propose_configuration(change)
-        except (NotLeader, ProposalDropped, InvalidArgument):
+        except NotLeader, ProposalDropped, InvalidArgument:
             return
         self.reached.add("member change")
 

@@ -55,7 +55,7 @@ async def test_websockets_leave_files_for_the_admin_port_and_open_no_breaker(tmp
             reader, writer = await asyncio.open_connection("127.0.0.1", running.port)
             callers.enter_context(closing(writer)).write(get("/", UPGRADE))
             return status_of(await reader.readuntil(b"\r\n\r\n"))
-        except (ConnectionError, asyncio.IncompleteReadError):
+        except ConnectionError, asyncio.IncompleteReadError:
             return 503  # dropped for a newer connection
 
     start = subprocess.Popen

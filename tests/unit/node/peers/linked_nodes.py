@@ -55,7 +55,7 @@ class Node:
     async def listen(self, port: int = 0) -> None:
         self.port = await self.links.listen("127.0.0.1", port)
 
-    def knows(self, *others: "Node") -> None:
+    def knows(self, *others: Node) -> None:
         self.links.set_addresses({other.node: f"127.0.0.1:{other.port}" for other in others})
 
 

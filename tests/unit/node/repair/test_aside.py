@@ -12,7 +12,8 @@ from kvstore.node.disk.tablets import Tablets
 from kvstore.node.repair.aside import ENTRIES, Aside
 from kvstore.node.repair.quarantine import QuarantinedReplica
 from kvstore.node.repair.writing import TabletWriter
-from kvstore.store import RocksEngines, commands
+from kvstore.store import commands
+from kvstore.store.engine.rocks import RocksEngines
 from kvstore.store.machine import Machine
 from tests.support.fake_runtime import FakeRuntime
 

@@ -13,7 +13,8 @@ from kvstore.core.raft.messages import NORMAL, Configuration, Entry
 from kvstore.files import OsFiles
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.repair.writing import LogTail, TabletWriter
-from kvstore.store import RocksEngines, commands
+from kvstore.store import commands
+from kvstore.store.engine.rocks import RocksEngines
 from kvstore.store.format import keys
 from kvstore.store.machine import Machine
 from kvstore.store.txn.ops import Prepare

@@ -15,9 +15,8 @@ import pytest
 from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
 from kvstore.files import OsFiles
 from kvstore.node.scrub.reading import checksums, is_damage
-from kvstore.store import RocksEngines
 from kvstore.store.engine import rocks
-from kvstore.store.engine.rocks import _translated
+from kvstore.store.engine.rocks import RocksEngines, _translated
 from tests.support.other_user import as_other_user, open_place
 from tests.support.processes import until
 from tests.support.shares import few

@@ -10,9 +10,10 @@ import pytest
 from chaos.faults.rot import flip
 from kvstore.errors import Corrupt
 from kvstore.files import OsFiles
-from kvstore.store import MemoryEngines, RocksEngines
+from kvstore.store import MemoryEngines
 from kvstore.store.engine import walks
 from kvstore.store.engine.overlay import Overlay
+from kvstore.store.engine.rocks import RocksEngines
 from tests.support.sim_files import SimFiles
 
 

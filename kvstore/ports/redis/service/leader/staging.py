@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import count
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.store.redis.ops import StageAnswer, StageWrites, Write, WriteAndTouch
 from kvstore.store.request_identity import RequestIdentity
@@ -18,8 +18,6 @@ from kvstore.store.request_identity import RequestIdentity
 PART_BYTES: Final = 1 << 20
 PART_RECORDS: Final = 5000
 """A part ends with the record that reaches either number."""
-
-T = TypeVar("T")
 
 
 def parts_of(op: Write, answers: list[tuple[RequestIdentity, bytes]]) -> Iterator[StageWrites | StageAnswer]:
@@ -39,7 +37,7 @@ def piece_starts(answer: bytes) -> range:
     return range(0, len(answer), PART_BYTES)
 
 
-def _cut(by_key: Mapping[bytes, T]) -> Iterator[dict[bytes, T]]:
+def _cut[T](by_key: Mapping[bytes, T]) -> Iterator[dict[bytes, T]]:
     part: dict[bytes, T] = {}
     byte_count = 0
     for key, record in by_key.items():

@@ -366,7 +366,7 @@ class Sender:
         until this node's next request. A large answer is acknowledged at once, to free that space."""
         try:
             outcome: wire.Ran | wire.Waiting | wire.InPieces = wire.unpack_answer(answer.value)
-        except (msgspec.MsgspecError, TypeError):
+        except msgspec.MsgspecError, TypeError:
             return OutcomeUnknown("the leader's answer could not be read")
         if not isinstance(outcome, wire.Ran):
             return outcome

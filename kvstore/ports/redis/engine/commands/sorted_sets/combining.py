@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from msgspec import Struct
 
@@ -27,9 +27,9 @@ from kvstore.ports.redis.engine.scores import (
 )
 from kvstore.ports.redis.engine.table import Arguments, command
 
-_Operation: TypeAlias = Literal["union", "inter", "diff"]
-_Aggregate: TypeAlias = Callable[[float, float], float]
-_Scores: TypeAlias = dict[bytes, float]
+type _Operation = Literal["union", "inter", "diff"]
+type _Aggregate = Callable[[float, float], float]
+type _Scores = dict[bytes, float]
 
 _MEMBER_OVERHEAD_BYTES: Final = 48
 """A stored member takes at least this many bytes besides its name. The figure serves to refuse a large result

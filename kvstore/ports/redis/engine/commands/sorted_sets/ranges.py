@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterator
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from kvstore.ports.redis.engine.arguments import FLOAT, SYNTAX_ERROR, integer
 from kvstore.ports.redis.engine.database import Database
@@ -12,8 +12,8 @@ from kvstore.ports.redis.engine.scores import SortedSet, flatten, sorted_set_of,
 from kvstore.ports.redis.engine.table import TWO_KEYS, Arguments, command
 from kvstore.ports.redis.engine.tree import positions
 
-_By: TypeAlias = Literal["rank", "score", "lex"]
-_Span: TypeAlias = Callable[[SortedSet], Work[list[range]]]
+type _By = Literal["rank", "score", "lex"]
+type _Span = Callable[[SortedSet], Work[list[range]]]
 """Returns the ranks that a range covers, in ascending order. Only a BYLEX range can have several parts."""
 
 
