@@ -25,6 +25,7 @@ if sys.platform != "win32":
         "uuid",
     ]:
         importlib.import_module(name)
+    importlib.import_module("asyncio").new_event_loop().close()  # The first loop chooses their kind.
     sysconfig.get_config_vars()
     sys.modules.update(dict.fromkeys(["fcntl", "resource", "uvloop"]))
     for module, names in LACKING.items():

@@ -35,9 +35,9 @@ from tests.support.real_redis import RespPeer
 BYTES_MAX = DEFAULTS.redis.write_bytes_max - 64 * 1024
 REFUSAL = re.compile(
     rb"larger than (redis\.\w+)|more than (\d+ records)|(redis\.script_\w+)|(the limit is \d+)|(\d+ patterns)"
-    rb"|its (limit of \d+ s)|ran past (timeouts\.request_s)"
+    rb"|its (limit of \d+ s)|ran past (timeouts\.request_s)|(Authentication is off)"
 )
-"""By a limit on what a command causes. None is so large that it is refused before it runs."""
+"""By a limit on what a command causes, or of AUTH. None is so large that it is refused before it runs."""
 OVER_ALL = "for _, key in ipairs(KEYS) do %s end".replace(" ", "\t")
 HOLDING = "local\tt={}\t" + OVER_ALL % "t[#t+1]=(redis.call('get',key)or'')..#t"
 SHA = sha1(HOLDING.encode()).hexdigest()
