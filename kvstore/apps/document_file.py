@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from kvstore.base import forks
-from kvstore.base.interruptions import start
+from kvstore.base.interruptions import SafeLock, start
 from kvstore.errors import InvalidArgument
 
 BYTES_MAX: Final = 256 << 20
@@ -45,7 +45,7 @@ class DocumentFile(forks.PerProcess):
         self._on_fork()
 
     def _on_fork(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = SafeLock(threading.Lock())
         self._latest: Stored = {}
         self._is_writing = False
 

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from kvstore.base.interruptions import SafeLock
 from kvstore.errors import OutcomeUnknown
 
 now_s: Callable[[], float] = (
@@ -31,7 +32,7 @@ when a test freezes `time.monotonic`, as freezegun does, so that timeouts still 
 _PIDS: Final = 1 << 32
 _generation = 0
 _hooks: list[Callable[[], None]] = []
-_locks: dict[int, threading.RLock] = {}
+_locks: dict[int, SafeLock] = {}
 """One lock per process, because an inherited lock may stay held forever."""
 
 
@@ -56,7 +57,7 @@ class PerProcess:
     def _notice_fork(self) -> None:
         current = process()
         if self._process != current:
-            with _locks.setdefault(current, threading.RLock()):
+            with _locks.setdefault(current, SafeLock(threading.RLock())):
                 if self._process != current:
                     self._on_fork()
                     self._process = current

@@ -3,8 +3,8 @@
 Such an *interruption* comes from a signal handler, or from a time limit like Dramatiq's. CPython raises it at
 the start of a function, after a call into C, and at the end of a loop's body. So a `finally` block or an
 `__exit__` may not get past its first call. What other threads rely on is therefore completed inside a `try`,
-and again in its `except BaseException`. A `with` on a bare lock is safe. `threading.Event`, `Condition` and
-`Future` are not: an interruption can leave their lock held.
+and again in its `except BaseException`. A `with` on a `SafeLock` is safe. A bare lock, `threading.Event`,
+`Condition` and `Future` are not: an interruption can leave their lock held.
 """
 
 from __future__ import annotations
@@ -22,6 +22,29 @@ START_S = 10
 """A thread that has not begun by then has died, as it can for lack of memory."""
 DAY_S = 86_400.0
 """Longer waits are made in parts, because eventlet passes them to `poll`, which takes 24 days at most."""
+
+
+class SafeLock:
+    """Wraps a `threading.Lock` or `RLock`, so that no interruption leaves it held after a `with`.
+
+    Python 3.14 runs signal handlers after the call of a lock's own `__enter__`, before the block protects it
+    (CPython's issue 148874, mended in 3.15). It runs none after a step of an iterator, or after a return from
+    a Python function. `__exit__` is the lock's own, because one in Python can be interrupted at its start.
+    """
+
+    __slots__ = ("__exit__", "_acquisitions", "_lock", "acquire", "release")
+    __exit__: Callable[..., None]
+
+    def __init__(self, lock: threading.Lock | threading.RLock) -> None:
+        self.acquire, self.release, self.__exit__ = lock.acquire, lock.release, lock.__exit__
+        self._lock, self._acquisitions = lock, iter(lock.acquire, None)
+
+    def __enter__(self) -> None:
+        for _ in self._acquisitions:
+            return
+
+    def locked(self) -> bool:
+        return self._lock.locked()
 
 
 class Latch:
@@ -77,9 +100,9 @@ class Latch:
 def start(work: Callable[[], object], name: str, *, is_daemon: bool = True) -> threading.Thread:
     """Run `work` in a new thread. After an interruption it may or may not run.
 
-    `Thread.start` waits without a limit for the thread's first steps. Until then Python 3.11 gives the thread
-    the id of its creator, whose time limit can therefore kill it. So a bare thread makes that call, and hands
-    back such an exception. It resumes a generator, because only that can begin inside of a `try`.
+    `Thread.start` takes bare locks of its module, and waits on an `Event` without a limit. An interruption
+    could leave them held. So a bare thread makes that call, and hands back its exception. It resumes a
+    generator, because only that can begin inside of a `try`.
 
     Raises:
         RuntimeError: the process is out of threads or is exiting, and `work` will not run."""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
 from kvstore.base import forks
-from kvstore.base.interruptions import Latch, start
+from kvstore.base.interruptions import Latch, SafeLock, start
 from kvstore.client.base.client import Commands
 from kvstore.errors import Denied, KvError, Unauthenticated
 
@@ -104,7 +104,7 @@ class BackgroundWatch(_BaseWatch):
         self._reset()
 
     def _reset(self) -> None:
-        self._first = threading.Lock()
+        self._first = SafeLock(threading.Lock())
         """Acquired, and never released, by the first thread that runs. Several may be started."""
         self._thread: threading.Thread | None = None
         self._watch: Watch | None = None

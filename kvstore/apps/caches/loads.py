@@ -9,7 +9,7 @@ from enum import Enum
 from typing import Any, Final
 
 from kvstore.base import forks
-from kvstore.base.interruptions import Latch, is_from_signal
+from kvstore.base.interruptions import Latch, SafeLock, is_from_signal
 
 
 class Absent(Enum):
@@ -45,7 +45,7 @@ class Loads[K: Hashable, V](forks.PerProcess):
         self,
         find: Callable[[K], V | Absent] = lambda _: ABSENT,
         keep: Callable[[K, V], None] = lambda key, value: None,
-        forked: Callable[[threading.RLock], None] = lambda lock: None,
+        forked: Callable[[SafeLock], None] = lambda lock: None,
     ) -> None:
         """`find` looks up a cached value, and `keep` stores a loaded value. Both are called with `lock` held;
         callers of `forget` must hold it too. `forked` receives the new lock in a forked child."""
@@ -55,7 +55,7 @@ class Loads[K: Hashable, V](forks.PerProcess):
 
     def _reset(self) -> None:
         # Reentrant, because the finalizer of a value may use its cache.
-        self._lock = threading.RLock()
+        self._lock = SafeLock(threading.RLock())
         self._loads: dict[K, _Load[V]] = {}
 
     def _on_fork(self) -> None:
@@ -64,7 +64,7 @@ class Loads[K: Hashable, V](forks.PerProcess):
         self._forked(self._lock)
 
     @property
-    def lock(self) -> threading.RLock:
+    def lock(self) -> SafeLock:
         self._notice_fork()
         return self._lock
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Iterator
 from datetime import timedelta
@@ -20,6 +19,7 @@ from kvstore.apps.caches.functions import (
     qualified_name,
 )
 from kvstore.apps.caches.loads import ABSENT, Absent, Loads
+from kvstore.base.interruptions import SafeLock
 from kvstore.errors import InvalidArgument
 from kvstore.rules.caches.entries import Entries
 from kvstore.types import plain_text
@@ -194,7 +194,7 @@ class Cache[K: Hashable, V]:
         is_known = qualified_name(function) in self._decorated
         return Keys(function, None, _key_maker(function, None)) if is_known else None
 
-    def _forked(self, lock: threading.RLock) -> None:
+    def _forked(self, lock: SafeLock) -> None:
         """Keep the entries after a fork, unless a thread of the parent was changing them at that moment."""
         inherited, self._entries.lock = self._entries.lock, lock
         if inherited is not None and not inherited.acquire(False):

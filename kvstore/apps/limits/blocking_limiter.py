@@ -13,7 +13,7 @@ from kvstore.apps.limits.shared_limits import WithoutPolicies, check_cost
 from kvstore.apps.limits.waiting import Queues
 from kvstore.apps.verdict import Verdict
 from kvstore.base.forks import now_s, process
-from kvstore.base.interruptions import Latch
+from kvstore.base.interruptions import Latch, SafeLock
 from kvstore.client import Client
 from kvstore.client.blocking.coalesce import Coalescer
 from kvstore.client.following import BackgroundWatch
@@ -45,7 +45,7 @@ class BlockingLimiter(BaseLimiter):
 
     def _forked(self) -> None:
         super()._forked()
-        self._lock = threading.Lock()
+        self._lock = SafeLock(threading.Lock())
         self._has_policies: Latch = Latch()
 
     def check(

@@ -12,6 +12,7 @@ from kvstore.apps import verdict
 from kvstore.apps.limits.overflows import Overflows
 from kvstore.apps.limits.waiting import Queues
 from kvstore.base import forks
+from kvstore.base.interruptions import SafeLock
 from kvstore.errors import CostTooHigh, InvalidArgument
 from kvstore.rules.limits.algorithms import Verdict
 from kvstore.rules.limits.counters import Counters
@@ -42,7 +43,7 @@ class _Guard(forks.PerProcess):
 
     def __init__(self) -> None:
         super().__init__()
-        self.lock = threading.Lock()
+        self.lock = SafeLock(threading.Lock())
 
     def _on_fork(self) -> None:
         """Free the lock if a thread of the parent held it."""

@@ -22,6 +22,7 @@ from kvstore.apps.document_file import FilePath
 from kvstore.apps.limits.limit_requests import take
 from kvstore.apps.limits.overflows import Overflows
 from kvstore.apps.verdict import Verdict
+from kvstore.base.interruptions import SafeLock
 from kvstore.client import arguments
 from kvstore.client.changes import Change, Resynced
 from kvstore.client.transport import codec
@@ -461,7 +462,7 @@ class SharedLimits:
             if counters is None:
                 overflows = Overflows(f"this process has no room to count new callers of {each.policy}")
                 counters = self._outage_counters[name] = Counters(
-                    OUTAGE_BYTES_MAX, self._clock_ns, Lock(), time.sleep, on_overflow=overflows.note
+                    OUTAGE_BYTES_MAX, self._clock_ns, SafeLock(Lock()), time.sleep, on_overflow=overflows.note
                 )
             counters.is_strict = each.is_strict
             verdicts.append(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.base import forks
 from kvstore.base.forks import now_s
-from kvstore.base.interruptions import Latch, ignoring, start
+from kvstore.base.interruptions import Latch, SafeLock, ignoring, start
 from kvstore.client.base.driver import FINISH_LOOK_S, BaseDriver, check_pause
 from kvstore.client.blocking.http import Pool, Stream
 from kvstore.client.transport.exchange import (
@@ -76,7 +76,7 @@ class Driver(BaseDriver):
         self._claimants: dict[Latch, int] = {}
         """For each running `claim`: a latch that is set at its end, and the id of its thread."""
         self._sleepers: dict[Latch, Pool] = {}
-        self._lock = threading.RLock()
+        self._lock = SafeLock(threading.RLock())
         self._threads: list[tuple[threading.Thread, Latch]] = []
         self._surveys: list[threading.Thread] = []
         self._joins_left_s = SURVEY_JOINS_S
@@ -97,7 +97,7 @@ class Driver(BaseDriver):
         return self._pool
 
     @property
-    def lock(self) -> threading.RLock:
+    def lock(self) -> SafeLock:
         """Held while a plan advances, never during I/O, because plans share the routes and sessions. It is
         reentrant, so that a signal handler can make a call while the interrupted thread holds it."""
         self._notice_fork()
@@ -460,7 +460,7 @@ def _exchange(pool: Pool, send: Send, interrupt: Latch | None) -> Reply | Failur
     return outcome
 
 
-def _polled(probes: Probes, pool: Pool, lock: threading.RLock) -> Generator[bool]:
+def _polled(probes: Probes, pool: Pool, lock: SafeLock) -> Generator[bool]:
     """Run a plan, and yield True wherever it would block."""
     with closing(probes), suppress(StopIteration):
         send = next(probes)

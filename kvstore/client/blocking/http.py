@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from kvstore.base import forks
 from kvstore.base.forks import now_s
-from kvstore.base.interruptions import ignoring, is_from_signal
+from kvstore.base.interruptions import SafeLock, ignoring, is_from_signal
 from kvstore.client.transport.exchange import (
     CLOSED,
     QUIET,
@@ -57,7 +57,7 @@ class Pool:
         """Maps each open socket to its local address."""
         self._resolver: Resolver | None = None
         self._look_ups_left_s = LOOK_UPS_S
-        self._lock = threading.RLock()
+        self._lock = SafeLock(threading.RLock())
         """Reentrant, so that a signal handler can send a request while the interrupted thread holds the
         lock."""
         self.is_closed = False

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import kvstore.client.eager  # noqa: F401 - so that the threads import nothing
 from kvstore.base.forks import now_s
-from kvstore.base.interruptions import start
+from kvstore.base.interruptions import SafeLock, start
 from kvstore.client import steps
 from kvstore.client.base.worker import BaseWorker
 from kvstore.client.blocking.driver import Driver
@@ -34,7 +34,7 @@ class _Bell:
     """It is a bare lock, so that a signal handler may ring it."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = SafeLock(threading.Lock())
         self._lock.acquire()
 
     def ring(self) -> None:
@@ -74,7 +74,7 @@ class Worker(BaseWorker["Job"]):
             raise self._errors[0]
 
     @property
-    def _lock(self) -> threading.RLock:
+    def _lock(self) -> SafeLock:
         return self._driver.lock
 
     def _until_stopped(self, wait: Callable[..., Any], *given: Any) -> Any:

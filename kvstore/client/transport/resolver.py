@@ -9,7 +9,7 @@ import threading
 from typing import Any
 
 from kvstore.base.forks import now_s
-from kvstore.base.interruptions import Latch, ignoring, start
+from kvstore.base.interruptions import Latch, SafeLock, ignoring, start
 from kvstore.client.transport.exchange import SLOW_NAME
 
 AGE_S_MAX = 10.0
@@ -24,7 +24,7 @@ class Resolver:
     thread, which continues when its callers time out, so that later callers find the result."""
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()
+        self._lock = SafeLock(threading.RLock())
         self._latest: dict[str, _LookUp] = {}
         self._good: dict[str, _LookUp] = {}
         """The last that succeeded. It serves other callers while one waits for a fresher answer."""

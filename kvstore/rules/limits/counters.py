@@ -20,7 +20,7 @@ from kvstore.rules.limits.algorithms import (
 from kvstore.rules.limits.limit import HEAD_BYTES, Algorithm, Limit, packed_rate
 
 if TYPE_CHECKING:
-    from threading import Lock
+    from kvstore.base.interruptions import SafeLock
 
 COUNTER_BYTES: Final = 170
 """The memory that a counter needs besides its name and state, on a 64-bit CPython."""
@@ -46,7 +46,7 @@ class Counters:
         self,
         bytes_max: int,
         clock_ns: Callable[[], int],
-        lock: Lock,
+        lock: SafeLock,
         sleep: Callable[[float], None],
         *,
         is_strict: bool = False,

@@ -34,7 +34,7 @@ def test_a_time_limit_that_strikes_the_new_thread_reaches_the_caller(monkeypatch
 
 
 def test_a_thread_that_is_given_up_does_no_work_later(monkeypatch):
-    delayed, done, before = [], [], set(threading.enumerate())
+    delayed, done = [], []
     monkeypatch.setattr(interruptions, "START_S", 0)
     monkeypatch.setattr(
         _thread, "start_new_thread", lambda call, given: delayed.append(partial(call, *given))
@@ -42,9 +42,39 @@ def test_a_thread_that_is_given_up_does_no_work_later(monkeypatch):
     with pytest.raises(RuntimeError, match="can't start"):
         start(lambda: done.append(True), "late")
     delayed.pop()()
-    for thread in set(threading.enumerate()) - before:
-        thread.join()
+    for thread in threading.enumerate():
+        if thread.name == "late":  # Those of the test before may still be starting.
+            thread.join()
     assert not done
+
+
+SIGNALS = """
+import signal, sys, threading
+from kvstore.base.interruptions import SafeLock
+
+def interrupt(*_):
+    raise TimeoutError
+
+def spin(lock):
+    signal.setitimer(signal.ITIMER_REAL, 0.0001)
+    while True:
+        with lock:
+            pass
+
+signal.signal(signal.SIGALRM, interrupt)
+for _ in range(1000):
+    bare = getattr(threading, sys.argv[1])()
+    try:
+        spin(SafeLock(bare))
+    except TimeoutError:
+        assert not bare.locked()
+"""
+
+
+@pytest.mark.parametrize("kind", ["Lock", "RLock"])
+def test_no_signal_leaves_a_lock_held(kind):
+    """On Python 3.14, over half of these signals leave a bare lock held."""
+    subprocess.run([sys.executable, "-c", SIGNALS, kind], check=True)
 
 
 FINALIZER = """
