@@ -21,7 +21,7 @@ from pathlib import Path
 from chaos.targets.local import LocalCluster
 from tests.bench.etcd_compare import machine
 from tests.bench.load import Load
-from tests.bench.overload import APIS
+from tests.bench.overload import PORTS
 from tests.support.redis_nodes import wait_until_answering
 
 LEASES = 8
@@ -68,7 +68,7 @@ def row(load: Load, cluster: LocalCluster, api: str, options: argparse.Namespace
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--apis", nargs="+", choices=APIS, default=APIS)
+    parser.add_argument("--apis", nargs="+", choices=PORTS, default=PORTS)
     parser.add_argument("--shards", type=int, nargs="+", default=[4, 32])
     parser.add_argument("--bytes", type=int, default=1_000_000)
     parser.add_argument("--callers", type=int, default=1500)
