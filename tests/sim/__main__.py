@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, as_completed, wait
 from contextlib import nullcontext
 from functools import partial
+from multiprocessing import get_context
 from tempfile import TemporaryDirectory
 
 from tests.sim.checks.coverage import Coverage
@@ -150,7 +151,8 @@ def _outcomes(options: argparse.Namespace, kind: type[Scenario]) -> Iterator[Out
     if options.jobs == 1:
         yield from map(run, seeds)
         return
-    with ProcessPoolExecutor(options.jobs) as pool:
+    # A worker that is not forked could not import the `__main__` of a package.
+    with ProcessPoolExecutor(options.jobs, get_context("fork")) as pool:
         running: set[Future[Outcome]] = set()
         for seed in seeds:
             running.add(pool.submit(_without_history, run, seed))

@@ -132,6 +132,12 @@ def test_watches_of_several_keys_get_every_change_through_faults(
     assert is_judged
 
 
+def test_the_command_runs_seeds_in_several_processes() -> None:
+    command = [sys.executable, "-m", "tests.sim", "--holders", "--seeds", "1-2", "--jobs", "2"]
+    done = subprocess.run(command, check=True, capture_output=True, cwd=ROOT, text=True)
+    assert "2 seeds, 0 failed" in done.stdout
+
+
 def test_every_module_of_a_node_runs_here_or_is_listed_as_replaced() -> None:
     """Lists the modules in a fresh process, into which no other test has imported anything."""
     listing = (
