@@ -125,7 +125,7 @@ def test_a_moved_directory_waits_for_a_dead_peer_until_the_operator_vouches(tmp_
         until(waits, LIMIT_S)
         assert "votes" in vouch(cluster.data["n3"])
         cluster.wait_until_served()
-        assert not list(cluster.data["n3"].rglob("vouched"))
+        assert not list(cluster.data["n3"].rglob("vouched*"))
 
 
 def test_a_refused_copy_takes_over_once_the_operator_has_vouched_for_it(tmp_path: Path) -> None:
@@ -135,9 +135,9 @@ def test_a_refused_copy_takes_over_once_the_operator_has_vouched_for_it(tmp_path
         cluster.kill("n3")
         cluster.wipe("n3")
         copy.data["n3"].rename(cluster.data["n3"])
-        assert vouch(cluster.data["n3"]) == ["votes at its next start"]
+        assert vouch(cluster.data["n3"]) == ["may start"]
         cluster.start("n3")
-        until(lambda: not (cluster.data["n3"] / "vouched").exists(), LIMIT_S)
+        until(lambda: not list(cluster.data["n3"].glob("vouched*")), LIMIT_S)
         cluster.wait_until_served()
         assert cluster.is_running("n3")
 

@@ -17,6 +17,7 @@ from kvstore.files import Locked, OsFiles, explained, join
 ANSWER_S: Final = 5.0
 """A running node that waits takes the operator's word within this time."""
 POLL_S: Final = 0.1
+STOPPED: Final = "may start"
 
 
 @click.command(cls=Command, short_help="Let a node vote that waits, or was refused as a copy.")
@@ -27,8 +28,9 @@ def vouch(settings: Settings, directory: str, is_sure: bool) -> None:
     an older copy, or know that it is one. If it is, acknowledged writes can be lost: starting the node that
     it waits for, or replacing it, is safer.
 
-    Run this on the node's machine. The node may be running or stopped, and no other node is contacted or
-    removed. The word counts once, and for all cores of the machine.
+    Run this on the node's machine. A node that waits votes at once. A stopped one may start although it is an
+    older copy; if it then waits, run this again. No other node is contacted or removed. The word counts once,
+    and for all cores of the machine.
 
     \b
     Examples:
@@ -49,6 +51,8 @@ def vouch(settings: Settings, directory: str, is_sure: bool) -> None:
         output.say(
             "nothing is changed yet: add --yes. If this is an older copy, acknowledged writes can be lost"
         )
+    elif STOPPED in states.values():
+        settings.tell("start the node. If it then waits for one that you cannot start, run this again")
 
 
 def _nodes_in(files: OsFiles, directory: str) -> dict[str, str]:
@@ -67,18 +71,18 @@ def _nodes_in(files: OsFiles, directory: str) -> dict[str, str]:
 
 def _vouch(files: OsFiles, paths: list[str]) -> dict[str, str]:
     """Returns the state of each directory. A running node that does not wait must not keep the word, or it
-    would count for a later start."""
+    would count for a later wait."""
     from kvstore.node.rollback import vouched
 
-    for path in paths:
-        vouched.give(files, path)
-    running, until = [path for path in paths if _is_running(files, path)], time.monotonic() + ANSWER_S
-    while any(vouched.is_given(files, path) for path in running) and time.monotonic() < until:
+    running = [path for path in paths if _is_running(files, path)]
+    words = {path: vouched.give(files, path) for path in paths}
+    until = time.monotonic() + ANSWER_S
+    while any(vouched.find(files, path) for path in running) and time.monotonic() < until:
         time.sleep(POLL_S)
-    states = dict.fromkeys(paths, "votes at its next start") | dict.fromkeys(running, "votes")
+    states = dict.fromkeys(paths, STOPPED) | dict.fromkeys(running, "votes")
     for path in running:
-        if vouched.is_given(files, path):
-            vouched.take_back(files, path)
+        if vouched.find(files, path):
+            vouched.take_back(files, path, words[path])
             states[path] = "did not wait"
     return states
 

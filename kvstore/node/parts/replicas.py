@@ -80,7 +80,7 @@ class Replicas:
 
         # Opening, filling and destroying.
         marks = Marks(host, recovered, files.place(join(data, "wal")), replication.heartbeats.silence_s)
-        self.rejoining = Rejoining(host, cluster_map, shard_map, marks, files, data)
+        self.rejoining = Rejoining(host, cluster_map, shard_map, marks, files, data, resources.earlier_word)
         self.opening = Opening(
             host,
             router,

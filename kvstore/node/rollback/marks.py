@@ -55,7 +55,7 @@ class Marks:
         self._at_start = self.own if self._logged.place == place else None
         """None if no peer can vouch: the files are new ones, or the last process had not caught up."""
         if recovered.marks is None and (recovered.damage or recovered.has_lost_track):
-            self.begin_lineage()
+            self.begin_lineage(host.runtime.rng.getrandbits(62) + 1)
         self._heard = dict(self._logged.heard)
         self.gone = set(self._logged.gone)
         """The peers that are older copies, or were named dead, and have not taken part since."""
@@ -66,8 +66,10 @@ class Marks:
         self._rises_owed = 0
         self._rose_at = host.runtime.now()
 
-    def begin_lineage(self) -> None:
-        self.own, self._at_start = Mark(self._host.runtime.rng.getrandbits(62) + 1, 0), None
+    def begin_lineage(self, lineage: int) -> None:
+        """Does nothing if the log has that lineage already."""
+        if lineage != self.own.lineage:
+            self.own, self._at_start = Mark(lineage, 0), None
 
     @property
     def is_logged(self) -> bool:

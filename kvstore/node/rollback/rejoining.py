@@ -3,7 +3,7 @@
 After a start each replica *waits*: it ignores Raft's messages, and does not campaign. The node asks its peers
 where their logs end, and which mark they remember of it. The wait ends when
 
-- a peer or the operator vouches for the directory (`marks.py`, `vouched.py`), or
+- a peer vouches for the directory (`marks.py`), or the operator does while it waits (`vouched.py`), or
 - enough of the shard's other voters have answered (`answers.py`).
 
 If a peer proves the directory to be an older copy, the node stops, and the directory is refused from then on.
@@ -14,6 +14,8 @@ from __future__ import annotations
 import logging
 import shlex
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from kvstore import levels
@@ -42,7 +44,7 @@ PATIENCE_S: Final = 3.0
 """For so long after a peer has vouched, all answers count for the floors, so that the best log wins the
 election. Then only that peer's answer does, because the voter with the best log may have died meanwhile."""
 
-_warn_if_kept = warn_on_error(log, f"the file {vouched.FILE} could not be removed")
+_warn_if_kept = warn_on_error(log, "the file of `kvctl node vouch` could not be removed")
 
 
 class OlderCopy(Fatal):
@@ -51,7 +53,14 @@ class OlderCopy(Fatal):
 
 class Rejoining:
     def __init__(
-        self, host: Host, cluster_map: ClusterMap, shard_map: ShardMap, marks: Marks, files: Files, data: str
+        self,
+        host: Host,
+        cluster_map: ClusterMap,
+        shard_map: ShardMap,
+        marks: Marks,
+        files: Files,
+        data: str,
+        earlier_word: int | None,
     ) -> None:
         self._host = host
         self._map = cluster_map
@@ -74,8 +83,10 @@ class Rejoining:
         """Each replica takes part and has reached its floor, or did so once."""
         self._takes_part = False
         self._is_older = False
+        self._word = earlier_word
+        """The operator's latest word."""
         self._is_word_pending = False
-        """The operator has vouched, and the new lineage is not in the log yet."""
+        """The word's lineage is not in the log yet."""
         host.register(
             {
                 messages.Marks: self._on_marks,
@@ -90,7 +101,8 @@ class Rejoining:
         self._is_settled = self._takes_part = not self._host.features.has(levels.MARKS)
         for replica in self._host.replicas.values():
             replica.core.is_waiting = not self._is_settled
-        self._hear_operator()
+        if self._word is not None:
+            self._accept(self._word)
         self._ask()
         self._advance()
         self._host.runtime.call_later(2 * PATIENCE_S, self._log_wait)
@@ -248,12 +260,17 @@ class Rejoining:
         self._vouchers.add(node)
 
     def _hear_operator(self) -> None:
-        if self._host.me in self._vouchers or not vouched.is_given(self._files, self._data):
-            return
+        word = None
+        with suppress(OSError):  # Such as a lack of file descriptors. The next question looks again.
+            word = vouched.find(self._files, self._data)
+        if word is not None and word != self._word and self._host.me not in self._vouchers:
+            self._accept(word)
+            self._add_voucher(self._host.me)
+
+    def _accept(self, word: int) -> None:
         log.warning("an operator has vouched for data directory %s", self._data)
-        self._marks.begin_lineage()
-        self._add_voucher(self._host.me)
-        self._is_older, self._is_word_pending = False, True
+        self._marks.begin_lineage(word)
+        self._word, self._is_word_pending, self._is_older = word, True, False
 
     # ---- the mark --------------------------------------------------------------------------------
 
@@ -265,9 +282,7 @@ class Rejoining:
         if has_marks:
             is_proven = self._is_settled or bool(self._vouchers)
             self._marks.advance(takes_part=self._takes_part, is_proven=is_proven)
-        if self._is_word_pending and (self._marks.is_logged or not has_marks):
+        if self._word is not None and self._is_word_pending and (self._marks.is_logged or not has_marks):
             self._is_word_pending = False
-            files, data = self._files, self._data
-            self._host.runtime.in_thread(
-                lambda: vouched.take_back(files, data), _warn_if_kept, thread="files"
-            )
+            take_back = partial(vouched.take_back, self._files, self._data, self._word)
+            self._host.runtime.in_thread(take_back, _warn_if_kept, thread="files")

@@ -4,8 +4,9 @@ A minority of the machines is away while the victim acknowledges writes with the
 and the victim's copy starts together with the minority. The rest returns later, or first only for a moment.
 
 The copy is either old and put back in place, so that only the peers' marks show it. Or it is so young that
-no mark shows it, and consists of new files; it may predate a move. The history that no node can recognise,
-an image in place from the time at which a peer failed, is left out (decision 20 in docs/decisions).
+no mark shows it, and consists of new files; it may predate a move. Or it has an operator's word that the node
+has used since. The history that no node can recognise, an image in place from the time at which a peer
+failed, is left out (decision 20 in docs/decisions).
 
 If the copy stops, an operator brings the newest disk back, or vouches for the copy in a healthy cluster. The
 operator also has the replicas rebuilt that the copy lacks.
@@ -13,14 +14,14 @@ operator also has the replicas rebuilt that the copy lacks.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from random import Random
 from typing import TYPE_CHECKING
 
 from kvstore.node.rollback import vouched
 from kvstore.node.rollback.rejoining import PATIENCE_S
 from kvstore.types import NodeId, ShardId, machine_of, node_of
-from tests.sim.world.disk_images import Image, is_refused
+from tests.sim.world.disk_images import Image, is_refused, nodes_of
 
 if TYPE_CHECKING:
     from tests.sim.runs.scenario import Scenario
@@ -75,7 +76,9 @@ class Rollbacks:
         victim, *others = rng.sample(self._machines(), len(self._machines()))
         away, rest = others[: len(others) // 2], others[len(others) // 2 :]
         is_young = rng.random() < 0.6
-        if is_young and "move" in self._weights and rng.random() < 0.6:
+        if rng.random() < 0.2:
+            image = yield from self._image_with_a_word(victim, away)
+        elif is_young and "move" in self._weights and rng.random() < 0.6:
             yield from self._until(self._is_about_to_swap, SWAP_S)
             self._take_down(away)
             image = Image(cluster, victim)
@@ -108,15 +111,32 @@ class Rollbacks:
         while self._refused():  # The peer that knows better has returned late.
             yield from self._mend(victim, newest)
 
+    def _image_with_a_word(self, victim: NodeId, away: list[NodeId]) -> Generator[float, None, Image]:
+        """The operator vouches for the newest disk: while the node is stopped, and again while it waits."""
+        self._note("newest disk vouched for", victim)
+        self._take_down([victim, *away])
+        nodes = nodes_of(self._cluster, victim)
+        self._vouch(nodes)
+        image = Image(self._cluster, victim)
+        self._bring_up([victim])
+        yield 1.0
+        self._vouch(nodes)
+        if self._rng.random() < 0.5:
+            image = Image(self._cluster, victim)
+        yield from self._until(self._cluster.has_all_leaders, 4.0)
+        return image
+
+    def _vouch(self, nodes: list[NodeId]) -> None:
+        for machine in filter(None, map(self._cluster.machines.get, nodes)):
+            machine.files.heal()
+            machine.files.on_step = machine.files.capacity_bytes = None
+            vouched.give(machine.files, machine.data)
+
     def _mend(self, victim: NodeId, newest: Image) -> Steps:
-        cluster = self._cluster
         while refused := self._refused():
             if self._rng.random() < 0.5 and self._others_serve(victim):
                 self._note("older copy vouched for", victim)
-                for machine in map(cluster.machines.__getitem__, refused):
-                    machine.files.heal()
-                    machine.files.on_step = machine.files.capacity_bytes = None
-                    vouched.give(machine.files, machine.data)
+                self._vouch(refused)
                 yield 1.0 + PATIENCE_S
             elif self._rng.random() < 0.3:
                 self._take_down([victim])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import count
 from unittest.mock import patch
 
 from kvstore.core.raft import Core
@@ -10,6 +11,7 @@ from kvstore.node.rollback import answers, marks, rejoining
 from kvstore.node.rollback.answers import Answers
 from kvstore.node.rollback.log_ends import LogEnds
 from kvstore.node.rollback.marks import Marks
+from kvstore.node.rollback.rejoining import Rejoining
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
@@ -37,6 +39,32 @@ def new_files_are_vouched_for() -> Iterator[None]:
 @planted(0, "marks never rise", aim=ROLLBACKS)
 def marks_never_rise() -> Iterator[None]:
     with patch.object(Marks, "_is_rise_due", lambda self: False):
+        yield
+
+
+@planted(
+    0,
+    "a word from before the start ends the wait",
+    shown_by=STORIES + "test_a_copy_that_has_the_operators_word_does_not_vote",
+    sign="the copy has voted",
+)
+def earlier_word_ends_the_wait() -> Iterator[None]:
+    init = Rejoining.__init__
+
+    with patch.object(Rejoining, "__init__", lambda *arguments: init(*arguments[:-1], None)):
+        yield
+
+
+@planted(
+    0,
+    "each use of a word begins another lineage",
+    shown_by=STORIES + "test_a_copy_that_has_a_used_word_is_refused_until_the_operator_vouches_again",
+    sign="counted twice",
+)
+def word_has_no_lineage() -> Iterator[None]:
+    begin, lineages = Marks.begin_lineage, count(1)
+
+    with patch.object(Marks, "begin_lineage", lambda self, _: begin(self, next(lineages))):
         yield
 
 

@@ -1,6 +1,6 @@
 """An older copy of a data directory does not vote, and nodes that have merely crashed serve again."""
 
-from itertools import combinations
+from itertools import combinations, product
 from unittest.mock import patch
 
 import msgspec
@@ -107,7 +107,7 @@ def test_the_operators_word_ends_the_wait_once_and_the_awaited_node_may_return()
     vouch(script, N3)
     script.run_until(script.cluster.has_all_leaders, ELECTION_S, "a leader")
     live_on(script, N3)
-    assert not vouched.is_given(script.cluster.machines[N3].files, DATA)
+    assert vouched.find(script.cluster.machines[N3].files, DATA) is None
     script.start(N1)
     assert (answer(script, N1), script.exits) == ("old", [])
     script.check()
@@ -188,6 +188,78 @@ def test_an_older_copy_for_which_the_operator_vouches_offline_catches_up():
     script.restart(N3)
     script.run(5.0)
     assert (script.value(N3, "k", "stale"), len(script.exits)) == ("new", 1)
+
+
+def test_a_word_from_before_the_start_lets_a_node_start_and_a_second_one_ends_its_wait():
+    script = rolled_back_after_a_write_that_n2_lacks()
+    vouch(script, N3)
+    script.restart(N3)
+    script.run(10.0)
+    assert (waits(script, N3).startswith("waits for n1, "), len(script.exits)) == (True, 1)
+    vouch(script, N2)  # The copy has not seen it stop.
+    assert answer(script, N2) is None
+    vouch(script, N3)
+    script.run_until(script.cluster.has_all_leaders, ELECTION_S, "a leader")
+
+
+def test_a_copy_that_has_the_operators_word_does_not_vote():
+    for is_running, as_new_files in product((False, True), repeat=2):
+        put_back_a_copy_with_the_word(is_running, as_new_files)
+
+
+def put_back_a_copy_with_the_word(is_running, as_new_files):
+    """n2 is away throughout, so it cannot know that the word has been used."""
+    script = serving()
+    script.kill(N2)
+    live_on(script)
+    script.kill(N3)
+    vouch(script, N3)
+    image = Image(script.cluster, N3)
+    script.restart(N3)
+    script.run(2.0)
+    vouch(script, N3)
+    if is_running:
+        image = Image(script.cluster, N3)
+    script.run(ELECTION_S)
+    assert script.put(N1, "k", "new").status == 200
+    script.cut_power(N1, N3)
+    image.put_back(as_new_files=as_new_files)
+    script.restart(N2, N3)
+    assert answer(script, N2) is None, "the copy has voted"
+    assert waits(script, N3).startswith("waits for n1, ")
+    script.start(N1)
+    assert answer(script, N2) == "new"
+
+
+def test_a_copy_that_has_a_used_word_is_refused_until_the_operator_vouches_again():
+    script = serving()
+    script.kill(N3)
+    vouch(script, N3)
+    image = Image(script.cluster, N3)
+    script.start(N3)
+    live_on(script)
+    script.kill(N3)
+    image.put_back()
+    script.restart(N3)
+    script.run(5.0)
+    assert [(name, type(error)) for name, error in script.exits] == [(N3, OlderCopy)], "a word counted twice"
+    vouch(script, N3)
+    script.restart(N3)
+    live_on(script, N3)
+    assert len(script.exits) == 1
+
+
+def test_a_word_that_outlives_a_crash_does_not_make_its_own_node_an_older_copy():
+    script = serving()
+    script.kill(N3)
+    vouch(script, N3)
+    with patch.object(vouched, "take_back"):
+        script.start(N3)
+        live_on(script)
+    script.cut_power(N1, N3)
+    script.restart(N3)
+    script.run_until(script.cluster.has_all_leaders, 2 * ELECTION_S, "a leader")
+    assert (answer(script, N3), script.exits) == ("old", [])
 
 
 def copied_back_just_after_a_write_that_n2_lacks():
