@@ -81,9 +81,11 @@ def opened(
 
 def local_time_s(source: Source, driver: Driver, report: OnEvent) -> float:
     """Returns the Unix time of a backup or moment, converted to this machine's clock. It asks the cluster how
-    far the clocks differ."""
-    skew_ms = (source.cut.skew_ms if isinstance(source, Moment) else 0) - measure_skew_ms(driver, report)
-    return datetime.fromisoformat(source.manifest.created).timestamp() - skew_ms / 1000
+    far the clocks differ. A backup knows only its second. The end of that counts, so that no key which is
+    restored expires early."""
+    created_s = datetime.fromisoformat(source.manifest.created).timestamp()
+    cluster_s = created_s - source.cut.skew_ms / 1000 if isinstance(source, Moment) else created_s + 1
+    return cluster_s + measure_skew_ms(driver, report) / 1000
 
 
 def _choose(catalog: Catalog, time_ms: int | None, report: OnEvent) -> tuple[Restorable, int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from datetime import datetime, timedelta
 
 import pytest
@@ -101,6 +102,22 @@ def test_a_full_quota_holds_up_no_other_key_and_deletions_make_room_first(run, k
     assert counts(revert(run, backup, "--yes", "--delete-new")) == {"created": 1, "deleted": 1, "same": 2}
 
 
+def test_a_restored_key_does_not_end_early(run, kv, tmp_path, monkeypatch):
+    class LateInItsSecond(datetime):
+        @classmethod
+        def now(cls, zone):
+            time.sleep((0.9 - datetime.now(zone).microsecond / 1e6) % 1)
+            return datetime.now(zone)
+
+    deadline_s = time.monotonic() + 1000
+    kv.put("u/timed", "v", ttl=1000)
+    monkeypatch.setattr(copying, "datetime", LateInItsSecond)
+    run("backup", "create", str(tmp_path))
+    kv.delete("u/timed")
+    revert(run, str(tmp_path), "--yes")
+    assert kv.get("u/timed").ttl_s + time.monotonic() >= deadline_s
+
+
 def test_deadlines_and_leases_are_the_original_ones(run, kv, tmp_path, monkeypatch):
     for lease in ("alive", "ended"):
         run("lease", "grant", "1h", "--id", lease)
@@ -113,7 +130,7 @@ def test_deadlines_and_leases_are_the_original_ones(run, kv, tmp_path, monkeypat
     now_s = reverting._now_s
     monkeypatch.setattr(reverting, "_now_s", lambda: now_s() + 500)
     assert counts(revert(run, str(tmp_path), "--yes")) == {"created": 2, "expired": 1, "lease_ended": 1}
-    assert (kv.get("u/alive").lease, 0 < kv.get("u/long").ttl_s <= 500) == ("alive", True)
+    assert (kv.get("u/alive").lease, 0 < kv.get("u/long").ttl_s <= 501) == ("alive", True)
 
 
 @cluster_of(1, limits=Limits(ttl_ms_min=3_600_000))
