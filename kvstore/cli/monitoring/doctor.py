@@ -82,21 +82,32 @@ def findings_of(client: Client, settings: Settings) -> list[Finding]:
 
 
 def _examine(before: ClusterSample, client: Client, settings: Settings) -> list[Finding]:
-    # These modules are imported here, because they are slow to load and --help does not need them.
-    from kvstore.cli.monitoring import stored_experiments, stored_patterns
-
     time.sleep(INTERVAL_S)
     now = samples.take(client, settings, before)
-    stored = stored_patterns.check(client), stored_experiments.check(client)
+    stored = _stored(client, now)
     return [*checks.examine(before, now), *stored, _authentication(client, now), protection.backup(now)]
 
 
+def _stored(client: Client, now: ClusterSample) -> list[Finding]:
+    """These checks scan all shards. Without a leader, each scan would last until its timeout."""
+    # These modules are imported here, because they are slow to load and --help does not need them.
+    from kvstore.cli.monitoring import stored_experiments, stored_patterns
+
+    if now.cluster.shards_without_leader:
+        found, step = "not checked, because a shard has no leader", "run doctor again when all shards answer"
+        return [Finding(each.CHECK, WARNING, found, step) for each in (stored_patterns, stored_experiments)]
+    return [stored_patterns.check(client), stored_experiments.check(client)]
+
+
 def _authentication(client: Client, now: ClusterSample) -> Finding:
+    cause = "no leader"
     try:
-        return protection.authentication(now, client.fetch("GET", "/v1/auth")["mode"])
+        if now.cluster.meta_leader is not None:
+            return protection.authentication(now, client.fetch("GET", "/v1/auth")["mode"])
     except KvError as error:
-        found = f"the mode cannot be read ({error.code})"
-        return Finding("authentication", WARNING, found, "run doctor again when the meta shard answers")
+        cause = error.code
+    found = f"the mode cannot be read ({cause})"
+    return Finding("authentication", WARNING, found, "run doctor again when the meta shard answers")
 
 
 def _cluster_time(client: Client) -> datetime:

@@ -94,6 +94,15 @@ def test_a_cluster_beyond_loopback_needs_an_archiver(host: str, reader: str, lag
     assert protection.backup(at(host, series)).state == state
 
 
+def test_nothing_is_asked_of_shards_without_a_leader() -> None:
+    now = survey(shards_without_leader=[0], meta_leader=None)
+    found = [*doctor._stored(None, now), doctor._authentication(None, now)]
+    assert [each[:2] for each in found] == [
+        (name, WARNING) for name in ("patterns", "experiments", "authentication")
+    ]
+    assert all("no leader" in each.found for each in found)
+
+
 def test_a_node_that_lacks_a_port_of_the_others_is_a_warning() -> None:
     def ports(**nodes: Any) -> Finding | None:
         return findings(survey(), survey(nodes=nodes)).get("ports")
