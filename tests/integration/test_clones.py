@@ -37,6 +37,7 @@ def cloned(
         text = cluster.config.read_text()
         for node in nodes:
             cluster.pause(node)
+            until(lambda node=node: is_frozen(cluster.pid(node)), LIMIT_S)
             shutil.copytree(cluster.data[node], copy.data[node])
             cluster.resume(node)
             for old, new in ((cluster.client, copy.client), (cluster.peer, copy.peer)):
@@ -45,6 +46,14 @@ def cloned(
             text = text.replace(*(f"core_ports: {each.core_ports['n3']}" for each in (cluster, copy)))
         copy.config.write_text(text)
         yield cluster, copy
+
+
+def is_frozen(pid: int) -> bool:
+    """Whether SIGSTOP has reached all threads of the process and of its children."""
+    tasks = list(Path(f"/proc/{pid}/task").iterdir())
+    children = (int(child) for task in tasks for child in (task / "children").read_text().split())
+    is_stopped = all("State:\tT" in (task / "status").read_text() for task in tasks)
+    return is_stopped and all(map(is_frozen, children))
 
 
 def end_of(cluster: LocalCluster, node: str = "n3") -> int:
