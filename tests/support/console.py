@@ -13,10 +13,11 @@ from contextlib import contextmanager
 from typing import Any
 
 import redis
-from playwright.sync_api import Browser, sync_playwright
+from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 CHROMIUM = shutil.which("chromium-headless-shell") or shutil.which("chromium")
 """The shell has the same engine, and takes a third of the processor time."""
+MARKUP = "<img src=x onerror=document.title='run'><script>document.title='run'</script>"
 PAGES = {
     "overview": "Healthy",
     "keys": "config/",
@@ -70,6 +71,45 @@ class Api:
         except urllib.error.HTTPError as error:
             error.add_note(error.read().decode())
             raise
+
+
+def shows(page: Page, text: str) -> None:
+    expect(page.locator("main")).to_contain_text(text)
+
+
+def press(page: Page, name: str) -> None:
+    page.get_by_role("button", name=name, exact=True).last.click()
+
+
+def put(api: Api, key: bytes, value: bytes) -> int:
+    op = {
+        "op": "put",
+        "key_b64": base64.b64encode(key).decode(),
+        "value_b64": base64.b64encode(value).decode(),
+    }
+    return api("POST", "/v1/batch", {"ops": [op]})["results"][0]["revision"]
+
+
+def stored(api: Api, key: bytes) -> dict[str, Any] | None:
+    """The key's item, with its value as bytes; None if it is absent."""
+    [item] = api("POST", "/v1/batch", {"ops": [{"op": "get", "key_b64": base64.b64encode(key).decode()}]})[
+        "results"
+    ]
+    if item["status"] == 404:
+        return None
+    return item | {
+        "value": item["value"].encode() if "value" in item else base64.b64decode(item["value_b64"])
+    }
+
+
+def edit(page: Page, text: str) -> None:
+    press(page, "Edit")
+    page.get_by_role("textbox", name="Value").fill(text)
+
+
+def save(page: Page) -> None:
+    press(page, "Save")
+    expect(page.get_by_role("dialog")).to_have_count(0)
 
 
 LONG_NAME = "reports/" + "-".join(["quarterly-sales-by-region"] * 12) + ".csv"

@@ -4,7 +4,7 @@ import { get, operate, parse, request, stream } from "./api.js";
 import { h, patch } from "./dom.js";
 import { plural } from "./format.js";
 import { may } from "./grants.js";
-import { cancel, confirm, dialog, form, go, name, problem, written } from "./parts.js";
+import { DONE, closer, confirm, dialog, form, go, name, problem, written } from "./parts.js";
 import { folderOf } from "./spaces.js";
 
 const REMEMBERED_MAX = 1000;
@@ -49,7 +49,7 @@ export function removeKey(key, item) {
     try {
       noteDeletion(key, (await operate("delete", key, { if_revision: item.revision })).revision);
     } catch (error) {
-      throw error.status === 412 ? new Error("Not deleted: the key was changed meanwhile. Cancel to see it.") : error;
+      throw error.status === 412 ? new Error("Not deleted: the key was changed meanwhile. Close this to see it.") : error;
     }
     go("keys", { prefix: folderOf(key) });
   });
@@ -57,7 +57,7 @@ export function removeKey(key, item) {
 
 export function removeFolder(prefix) {
   const question = h("div.stack", { role: "status" }, "Counting…");
-  const [no, yes] = [cancel(), h("button.danger", { hidden: true })];
+  const [no, yes] = [closer("Close", { autofocus: true }), h("button.danger", { hidden: true })];
   let total = null;
   // Unless `confirm` is the number of keys, the node deletes nothing, and answers with that number.
   const attempt = async () => {
@@ -70,7 +70,7 @@ export function removeFolder(prefix) {
     }
     if (before) folders.unshift({ prefix, pos: before.pos });
     folders.splice(REMEMBERED_MAX);
-    element.close();
+    element.close(DONE);
     go("keys", { prefix: folderOf(prefix.slice(0, -1)) });
   };
   const ask = (count) => {
@@ -82,7 +82,6 @@ export function removeFolder(prefix) {
       count > 0 && h("p.muted", NO_WAY_BACK),
     );
     [total, yes.textContent, yes.hidden] = [count, `Delete ${keys}`, count === 0];
-    no.focus();
   };
   const content = [question, h("div.actions", no, yes)];
   const element = dialog("Delete folder", form("stack", content, () => written(attempt)));

@@ -44,6 +44,8 @@ function morph(old, node) {
     if (old.data !== node.data) old.data = node.data;
     return;
   }
+  // A button stays busy until its own work ends.
+  if (old.ariaBusy) node.ariaBusy = old.ariaBusy;
   for (const name of old.getAttributeNames()) if (!node.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of node.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   old.onclick = node.onclick;

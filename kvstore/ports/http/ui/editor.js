@@ -5,7 +5,7 @@ import { escaped, field, fromHex, fromText, toHex, toText, unescaped } from "./b
 import { h } from "./dom.js";
 import { beginsLikeJson, jsonError } from "./json.js";
 import { metadataFacts, metadataInputs } from "./metadata.js";
-import { DONE, cancel, dialog, facts, form, input, written } from "./parts.js";
+import { DONE, closer, dialog, facts, form, input, written } from "./parts.js";
 import { viewer } from "./value.js";
 
 /** Null if a text area would not keep the bytes: it turns carriage returns into line feeds. */
@@ -59,7 +59,7 @@ export function edit(key, item, onSaved, earlier = null) {
     earlier && item && replaced(item),
     value.element,
     metadata.element,
-    h("div.actions", cancel(), h("button.primary", "Save")),
+    h("div.actions", closer("Cancel"), h("button.primary", "Save")),
   ];
   const hasDraft = () => value.isChanged() || metadata.isChanged();
   const title = earlier ? `Restore version ${earlier.version}` : item ? "Edit key" : "New key";

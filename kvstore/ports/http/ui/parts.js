@@ -27,7 +27,18 @@ export const heading = (title, ...actions) => h("header.heading", h("h1", title)
 export const badge = (tone, text) => h(`span.badge.${tone}`, text);
 export const muted = (...content) => h("span.muted", content);
 export const empty = (...content) => h("p.empty", content);
-export const button = (text, onclick, kind = "plain") => h(`button.${kind}`, { type: "button", onclick }, text);
+
+/** If `act(event)` returns a promise, the button is busy until that settles, and ignores clicks. */
+export function button(text, act, kind = "plain") {
+  const onclick = (event) => {
+    const element = event.currentTarget;
+    const work = !element.ariaBusy && act(event);
+    if (!(work instanceof Promise)) return;
+    element.ariaBusy = "true";
+    work.finally(() => (element.ariaBusy = null));
+  };
+  return h(`button.${kind}`, { type: "button", onclick }, text);
+}
 
 export function card(title, ...content) {
   return h("section.card", { "aria-label": title }, title && h("h2", title), content);
@@ -133,24 +144,32 @@ export function input(label, attributes, tag = "input") {
   return h("label", h("span", label), h(tag, { autocomplete: "off", spellcheck: "false", ...attributes }));
 }
 
-/** `submit(fields, button)` may return what to show below the form. So is an error that it throws. */
+/** `submit(fields, button)` may return what to show below the form. So is an error that it throws. Until then the
+    form is busy: its buttons are disabled, and a dialog around it can be neither changed nor closed. */
 export function form(kind, content, submit) {
   const outcome = h("div.outcome", { role: "status" });
-  let isBusy = false;
   const onsubmit = async (event) => {
     event.preventDefault();
-    if (isBusy) return;
-    isBusy = true;
+    const [fields, focused] = [Object.fromEntries(new FormData(element)), document.activeElement];
+    const controls = element.querySelectorAll("button:enabled, dialog :is(input, textarea):enabled");
+    const setBusy = (isBusy) => {
+      element.ariaBusy = isBusy ? "true" : null;
+      element.closest("dialog")?.setAttribute("closedby", isBusy ? "none" : "closerequest");
+      for (const each of controls) each.disabled = isBusy;
+    };
+    setBusy(true);
     outcome.replaceChildren();
     try {
-      patch(outcome, await submit(Object.fromEntries(new FormData(event.target)), event.submitter));
+      patch(outcome, await submit(fields, event.submitter));
     } catch (error) {
       patch(outcome, problem(error));
-    } finally {
-      isBusy = false;
     }
+    setBusy(false);
+    // A disabled control has lost the focus.
+    if ([...controls].includes(focused)) (element.querySelector("[autofocus]") ?? focused).focus();
   };
-  return h(`form.${kind}`, { onsubmit }, content, outcome);
+  const element = h(`form.${kind}`, { onsubmit }, content, outcome);
+  return element;
 }
 
 /** Narrows the page to the names with a prefix. */
@@ -164,14 +183,16 @@ export function prefixForm(page, ...more) {
 /** Reasons to close a dialog: its work is done, or it waits out of sight for `reopen`. */
 export const [DONE, SET_ASIDE] = ["done", "set aside"];
 
-/** Opens a modal dialog, which Escape closes. While `hasDraft()`, closing it or the tab takes a question. */
+/** Opens a modal dialog, which Escape closes unless its form is busy. While `hasDraft()`, closing it or the tab takes
+    a question. The form's `submit` ends it with `close(DONE)`. */
 export function dialog(title, content, hasDraft = () => false) {
-  const onUnload = (event) => hasDraft() && event.preventDefault();
+  const isBusy = () => Boolean(element.querySelector("form[aria-busy]"));
+  const onUnload = (event) => (hasDraft() || isBusy()) && event.preventDefault();
   // Not every way of closing a dialog can be prevented, so it is opened again instead.
   const onclose = () => {
-    if (element.returnValue !== DONE && hasDraft()) {
-      if (element.returnValue === SET_ASIDE) return;
-      if (!window.confirm("Discard what you have typed?")) return reopen(element);
+    if (element.returnValue === SET_ASIDE && hasDraft()) return;
+    if (!element.returnValue && (isBusy() || (hasDraft() && !window.confirm("Discard what you have typed?")))) {
+      return reopen(element);
     }
     removeEventListener("beforeunload", onUnload);
     element.remove();
@@ -188,18 +209,24 @@ export function reopen(element) {
   element.showModal();
 }
 
-export const cancel = () => button("Cancel", (event) => event.target.closest("dialog").close());
+export const closer = (text, attributes) =>
+  h("button", { type: "button", onclick: (event) => event.target.closest("dialog").close(), ...attributes }, text);
 
-/** Asks before `action` destroys something. The focus starts on Cancel. */
+/** Asks before `action()` changes something. The other button is "Close", which is true whatever the `verb` is, and
+    after any outcome. It has the focus.
+
+    The dialog closes when `action` has ended. If that throws, the dialog shows the error, and the user can try again.
+    If it returns a text or elements, these take the place of the question, as in "It was already gone." */
 export function confirm(title, text, verb, action) {
-  const content = [h("p", text), h("div.actions", cancel(), h("button.danger", verb))];
-  const element = dialog(
-    title,
-    form("stack", content, async () => {
-      await written(action);
-      element.close();
-    }),
-  );
+  const [question, yes] = [h("p", text), h("button.danger", verb)];
+  const submit = async () => {
+    const report = await written(action);
+    if (!report) return element.close(DONE);
+    question.hidden = yes.hidden = true;
+    return report;
+  };
+  const content = [question, h("div.actions", closer("Close", { autofocus: true }), yes)];
+  const element = dialog(title, form("stack.question", content, submit));
 }
 
 /** Runs a write. If its answer is lost, the error says that it may have happened. */

@@ -8,7 +8,6 @@ Another site can neither write nor frame the console.
 
 from __future__ import annotations
 
-import base64
 import json
 import re
 from pathlib import Path
@@ -21,90 +20,24 @@ from playwright.sync_api import expect
 from kvstore.base.encoding.cluster_status import StandbyRow
 from kvstore.rules.access import tokens
 from tests.support.balancers import haproxy, nginx
-from tests.support.console import CHROMIUM, LONG_NAME, PAGES, Api, chromium, furnish, furnish_redis
+from tests.support.console import (
+    CHROMIUM,
+    LONG_NAME,
+    MARKUP,
+    PAGES,
+    Api,
+    edit,
+    press,
+    put,
+    save,
+    shows,
+    stored,
+)
 from tests.support.gateway_process import service
-from tests.support.local_cluster import kvctl, served_cluster
-from tests.support.redis_nodes import url_of, wait_until_answering
+from tests.support.local_cluster import kvctl
 from tests.support.users import token_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not CHROMIUM, reason="needs chromium")]
-
-PATIENCE_MS = 60_000
-MARKUP = "<img src=x onerror=document.title='run'><script>document.title='run'</script>"
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with served_cluster(tmp_path_factory.mktemp("console"), shards=4, redis=True) as running:
-        wait_until_answering(running.redis["n2"])
-        furnish(Api(running.url("n2")))
-        furnish_redis(url_of(running, "n2"))
-        yield running
-
-
-@pytest.fixture(scope="module")
-def browser():
-    expect.set_options(timeout=PATIENCE_MS)
-    with chromium() as running:
-        yield running
-
-
-@pytest.fixture
-def api(cluster):
-    return Api(cluster.url("n2"))
-
-
-@pytest.fixture
-def page(browser, cluster):
-    """A tab for n1. The test fails if a script throws, or if the content security policy blocks anything."""
-    with browser.new_context(base_url=cluster.url("n1", "/ui/")) as context:
-        context.set_default_timeout(PATIENCE_MS)
-        tab, errors = context.new_page(), []
-        tab.on("pageerror", lambda error: errors.append(error))
-        tab.on(
-            "console", lambda line: re.search("Security Policy|Trusted", line.text) and errors.append(line)
-        )
-        yield tab
-    assert errors == []
-
-
-def shows(page, text):
-    expect(page.locator("main")).to_contain_text(text)
-
-
-def press(page, name):
-    page.get_by_role("button", name=name, exact=True).last.click()
-
-
-def put(api, key, value):
-    op = {
-        "op": "put",
-        "key_b64": base64.b64encode(key).decode(),
-        "value_b64": base64.b64encode(value).decode(),
-    }
-    return api("POST", "/v1/batch", {"ops": [op]})["results"][0]["revision"]
-
-
-def stored(api, key):
-    """The key's item, with its value as bytes; None if it is absent."""
-    [item] = api("POST", "/v1/batch", {"ops": [{"op": "get", "key_b64": base64.b64encode(key).decode()}]})[
-        "results"
-    ]
-    if item["status"] == 404:
-        return None
-    return item | {
-        "value": item["value"].encode() if "value" in item else base64.b64decode(item["value_b64"])
-    }
-
-
-def edit(page, text):
-    press(page, "Edit")
-    page.get_by_role("textbox", name="Value").fill(text)
-
-
-def save(page):
-    press(page, "Save")
-    expect(page.get_by_role("dialog")).to_have_count(0)
 
 
 def test_every_page_loads_from_its_node_alone_and_fits_a_narrow_window(page, cluster):
