@@ -7,14 +7,17 @@ from typing import Final
 
 import msgspec
 
-from kvstore.core.wire.audit_messages import AuditRequest
-from kvstore.node.telemetry.audit import Act, time_text
+from kvstore.core.wire.audit_messages import AuditLine, AuditRequest
+from kvstore.errors import InvalidArgument
+from kvstore.node.telemetry.audit import KEPT_LINES_MAX, OK, UNKNOWN, Act, covers, time_text
 from kvstore.reserved import GATEWAY_TOKEN_ID_CHARS, GATEWAY_TOKENS
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
 
 ASK_S: Final = 2.0
+RANGE_DELETE: Final = "delete range"
+"""The action of a range delete. That of the etcd port ends in these words too."""
 
 
 class AuditRow(msgspec.Struct, frozen=True):
@@ -32,24 +35,44 @@ class AuditRow(msgspec.Struct, frozen=True):
 
 class RecentAudit(msgspec.Struct, frozen=True):
     """The recent audit lines, newest last. The nodes in `missing` have not reported. Each other node reports
-    only the lines since it started, which was `uptime_s` ago."""
+    only the lines since it started, which was `uptime_s` ago. `more` says that `limit` has left out older
+    lines."""
 
     lines: list[AuditRow]
     missing: list[str]
     uptime_s: dict[str, int]
+    has_more: bool = msgspec.field(name="more")
 
 
-async def recent_lines(backend: Backend, context: Context, limit: int, match: str) -> RecentAudit:
+async def recent_lines(
+    backend: Backend, context: Context, limit: int, match: str, key: bytes | None
+) -> RecentAudit:
+    """Return the newest lines that contain `match`, or else those that may have deleted `key`."""
     context.caller.use(ADMIN)
-    replies = await backend.view.audit_of_all(AuditRequest(0, limit, match), ASK_S)
+    if match and key is not None:
+        raise InvalidArgument("search either for a text or for a key")
+    # A node reports its pending repeats beside the lines that it keeps.
+    request = (
+        AuditRequest(0, limit + 1, match)
+        if key is None
+        else AuditRequest(0, 2 * KEPT_LINES_MAX, RANGE_DELETE)
+    )
+    replies = await backend.view.audit_of_all(request, ASK_S)
     reported = {node: reply for node, reply in sorted(replies.items()) if reply is not None}
     lines = [(node, line) for node, reply in reported.items() for line in reply.lines]
+    if key is not None:
+        lines = [(node, line) for node, line in lines if _may_have_deleted(line, key)]
     rows = [
         AuditRow(time_text(it.time_ms), node, it.user or None, it.address, it.action, it.facts, it.outcome)
         for node, it in sorted(lines, key=lambda each: each[1].time_ms)[-limit:]
     ]
     missing = replies.keys() - reported.keys()
-    return RecentAudit(rows, sorted(missing), {node: reply.uptime_s for node, reply in reported.items()})
+    uptimes_s = {node: reply.uptime_s for node, reply in reported.items()}
+    return RecentAudit(rows, sorted(missing), uptimes_s, len(lines) > limit)
+
+
+def _may_have_deleted(line: AuditLine, key: bytes) -> bool:
+    return line.action.endswith(RANGE_DELETE) and line.outcome in (OK, UNKNOWN) and covers(line, key)
 
 
 def with_token_audit[T](

@@ -56,7 +56,9 @@ class Control:
             required_by=host.me if needs_authentication(written, written.node(host.me)) else None,
             is_founded_closed=bool(written.admin_token_hash),
         )
-        self.audit_survey = PeerSurvey(host, AuditRequest, AuditReply, self.access.audit.report)
+        self.audit_survey = PeerSurvey(
+            host, AuditRequest, AuditReply, lambda asked: self.access.audit.report(asked, host.me)
+        )
 
         # Nodes.
         self.membership = Membership(cluster_map, host, router, records, status)

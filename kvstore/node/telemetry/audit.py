@@ -8,6 +8,7 @@ the keys as they were before the act. The newest lines are also kept in memory, 
 from __future__ import annotations
 
 import logging
+import re
 from collections import Counter, deque
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -34,6 +35,7 @@ BURSTS_MAX: Final = 1_000
 KEPT_LINES_MAX: Final = 1_000
 FACT_CHARS_MAX: Final = 256
 """The lines kept in memory cut each detail to this length. This limit does not apply to the written log."""
+_ESCAPE: Final = re.compile(rb"\\(?:(x[\da-f]{2})|[nrt]|u[\da-f]{4}|U00(?:0[\da-f]|10)[\da-f]{4})")
 
 
 @dataclass(slots=True, eq=False)
@@ -155,12 +157,13 @@ class AuditLog:
             if not self._kept[commonest]:
                 del self._kept[commonest]
 
-    def report(self, request: AuditRequest) -> AuditReply:
+    def report(self, request: AuditRequest, node: str = "") -> AuditReply:
         """Return the matching lines in the order of time, including the repeats that are still being
-        counted."""
+        counted. The name of this `node` counts as a part of each line."""
         lines = [line for _, line in sorted(each for kept in self._kept.values() for each in kept)]
         lines += (_line_of(act) for burst in self._bursts.values() for act in burst.repeats.values())
-        found = sorted((line for line in lines if _has(line, request.match)), key=lambda line: line.time_ms)
+        found = [line for line in lines if request.match.lower() in _text_of(line, node).lower()]
+        found.sort(key=lambda line: line.time_ms)
         uptime_s = int(self._runtime.now() - self._started_s)
         return AuditReply(request.id, uptime_s, tuple(found[-request.limit :]))
 
@@ -189,6 +192,24 @@ def time_text(time_ms: int) -> str:
     return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
+def covers(line: AuditLine, key: bytes) -> bool:
+    """Whether `key` lies in the range of a line that deletes one. A bound that the line lacks, as a summary
+    of different ranges does, excludes no key."""
+    prefix, start, end = (_unescaped(line.facts.get(name, "")) for name in ("prefix", "start", "end"))
+    key = _unescaped(_shown(key))  # The bounds are cut and escaped, so the key must be too.
+    # To etcd, the end NUL means the end of all keys.
+    return key.startswith(prefix) and start <= key and (end in (b"", b"\0") or key < end)
+
+
+def _unescaped(shown: str) -> bytes:
+    """Undo the escapes of `printable`, which would change the order of keys."""
+
+    def meant(escape: re.Match[bytes]) -> bytes:
+        return escape[0].decode("unicode_escape").encode("latin-1" if escape[1] else "utf-8", "replace")
+
+    return _ESCAPE.sub(meant, shown.encode())
+
+
 def _shown(key: bytes) -> str:
     """Return a key as text for the log. The gateway's keys contain hashes of its clients' tokens, so they are
     cut after the token's id."""
@@ -205,6 +226,6 @@ def _line_of(act: Act) -> AuditLine:
     return AuditLine(act.time_ms, act.action, act.user, act.address, facts, act.outcome)
 
 
-def _has(line: AuditLine, text: str) -> bool:
+def _text_of(line: AuditLine, node: str) -> str:
     facts = (f"{name}={fact}" for name, fact in line.facts.items())
-    return text.lower() in " ".join((line.user, line.address, line.action, *facts, line.outcome)).lower()
+    return " ".join((node, line.user or "anonymous", line.address, line.action, *facts, line.outcome))

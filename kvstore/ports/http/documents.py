@@ -68,6 +68,7 @@ def document_routes(kind: DocumentKind[Any], schema: Any, name_prefix: str) -> l
         body, media = exchange.request.body, exchange.request.headers.get("Content-Type", "")
         decoded, conditions = percent_decoded(name, "the name"), _conditions(exchange, is_put=True)
         document, done = await documents.put(exchange, decoded, body, media, conditions)
+        exchange.act.note(state=kind.state_of(kind.as_written(msgspec.json.decode(document.value))))
         _respond(
             kind, exchange, document, exchange.head(done.clock_ms) + (REPLAYED if done.replayed else b"")
         )

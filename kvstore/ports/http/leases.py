@@ -194,6 +194,7 @@ async def lease_get(exchange: Exchange, encoded_id: str) -> None:
         202: ("The lease is revoked; the keys on `pending_shards` are not deleted yet.", Revoked),
     },
     errors=(404, 422, 429, 503, 504),
+    audit="lease revoke",
 )
 async def lease_revoke(exchange: Exchange, encoded_id: str) -> None:
     """Revoke a lease and delete its keys. Answers 202 if some keys are not deleted before the timeout."""

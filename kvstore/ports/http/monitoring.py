@@ -123,6 +123,7 @@ async def activity(exchange: Exchange) -> None:
     parameters=(
         Parameter("limit", "integer", "The number of lines; 100 by default."),
         Parameter("match", "bytes", "Only the lines that contain this text, in upper or lower case."),
+        Parameter("key", "bytes", "In place of `match`: only the deletes of ranges in which this key lies."),
     ),
     answers={200: ("", RecentAudit)},
     errors=(),
@@ -131,7 +132,8 @@ async def audit(exchange: Exchange) -> None:
     """Show the newest audit lines of all nodes: who did which administrative or bulk-destructive act."""
     limit = api.integer_of(exchange.query, "limit", 1, KEPT_LINES_MAX) or 100
     match = exchange.query.get("match", b"").decode(errors="backslashreplace")
-    exchange.reply(await recent_lines(exchange.service.backend, exchange, limit, match))
+    key = exchange.query.get("key")
+    exchange.reply(await recent_lines(exchange.service.backend, exchange, limit, match, key))
 
 
 @routes.add("GET", "/v1/debug", answers={200: ("", Diagnostics)}, errors=())

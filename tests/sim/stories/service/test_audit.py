@@ -50,6 +50,47 @@ def test_any_node_shows_the_lines_of_all_and_names_one_that_is_down() -> None:
     assert _recent(script)["missing"] == [N3]
 
 
+def test_a_search_finds_a_node_and_anonymous_and_says_that_there_is_more() -> None:
+    script = _started()
+    for node, queue in ((N1, "a"), (N2, "b"), (N2, "c")):
+        script.ask(node, "DELETE", f"/v1/queues/{queue}")
+    assert [facts["subject"] for _, facts, _ in _lines(script, f"?match={N2}")] == ["b", "c"]
+    assert len(_lines(script, "?match=anonymous")) == 3
+    queries = (f"?match={N2}&limit=1", f"?match={N2}&limit=2", "?limit=2", "?limit=3")
+    assert [_recent(script, each)["more"] for each in queries] == [True, False, True, False]
+
+
+def test_a_key_finds_the_ranges_in_which_it_lies_and_a_text_does_not() -> None:
+    script = _started()
+    long = "x" * 300
+    ranges = ("prefix=u/", "start=a%00&end=a0", "start=%FF", f"prefix={long}")
+    for each in ranges:
+        script.ask(N2, "DELETE", f"/v1/kv?{each}&confirm=*")
+    script.ask(N2, "DELETE", "/v1/kv?prefix=refused&confirm=some")
+    script.ask(N2, "DELETE", "/v1/queues/delete%20range")
+    lines = _lines(script)
+    for key, at in (("u/42", 0), ("a/1", 1), ("%FF1", 2), (f"{long}1", 3)):
+        assert _lines(script, f"?key={key}") == [lines[at]], key
+    for query in ("key=u", "key=a", "key=a0", "key=refused", "key=z", "match=u/42"):
+        assert _lines(script, f"?{query}") == [], query
+    assert script.ask(N1, "GET", "/v1/audit?key=a&match=b").status == 400
+
+
+def test_a_flag_s_line_tells_off_from_on_and_a_revoked_lease_has_one() -> None:
+    script = _started()
+    for body in (b'{"enabled": false}', b'{"enabled": true}'):
+        script.ask(N1, "PUT", "/v1/experiments/f", body, JSON)
+    script.ask(N1, "PUT", "/v1/limits/policies/p", b'{"by": "ip", "rate": "1/hour", "shadow": true}', JSON)
+    script.ask(N1, "POST", "/v1/leases", b'{"id": "w", "ttl": "1h"}', JSON)
+    script.ask(N1, "DELETE", "/v1/leases/w")
+    assert _lines(script) == [
+        ("experiment set", {"subject": "f", "state": "off"}, "ok"),
+        ("experiment set", {"subject": "f", "state": "on"}, "ok"),
+        ("policy set", {"subject": "p", "state": "shadow"}, "ok"),
+        ("lease revoke", {"subject": "w"}, "ok"),
+    ]
+
+
 def test_the_time_precedes_a_slow_act() -> None:
     script = _started()
     script.part(N1)
