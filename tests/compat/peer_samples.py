@@ -266,6 +266,7 @@ GROWN: list[peer.PeerMessage] = [
         ((SHARD, A),),
         1 << 20,
     ),
+    replace(_by_kind[peer.ActivityReply], rejections=(peer.Rejected(b"api", b"user:ann", 3),)),
     replace(_by_kind[peer.TakeCopy], ancestor=ShardId(1)),
     replace(_by_kind[peer.DestroyReplica], is_superseded=True),
     replace(_by_kind[peer.NodeRemoved], revision=9),

@@ -397,6 +397,17 @@ GROUPS = {
             "service.cluster.activity:ROWS_MAX",
             "the rest is left out",
         ),
+        (
+            "subjects of a policy in its `rejections`",
+            "service.cluster.activity:SUBJECTS_MAX",
+            "the rest is left out",
+        ),
+        (
+            "rejected subjects that a node tells apart in a minute",
+            "node.telemetry.rejections:SUBJECTS_MAX",
+            "the rest counts only for its policy",
+        ),
+        ("such a subject", "node.telemetry.rejections:SUBJECT_BYTES_MAX", "it is cut"),
         ("a key in these lists", "node.telemetry.activity:KEY_BYTES_MAX", "it is cut"),
         ("the age of a slow request", "node.telemetry.activity:SLOW_AGE_S_MAX", "it is forgotten"),
         (

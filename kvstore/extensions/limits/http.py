@@ -18,6 +18,7 @@ from kvstore.ports.http.items import failure_fields
 from kvstore.ports.http.routes import IDENTITY, Parameter, Routes
 from kvstore.rules.limits.headers import PolicyVerdict, headers_of, tightest_of
 from kvstore.rules.limits.policy import OnFull, OnOutage
+from kvstore.rules.limits.subject import hashed_key
 
 _CHECK: Final = 'an object with "user", "key", "ip", "endpoint", "tier", "cost" or "limits"'
 _ERRORS: Final = (415, 501, 503, 504)
@@ -84,6 +85,12 @@ class Checked(VerdictFields, total=False):
     results: list[CheckResult]
 
 
+class Peeked(VerdictFields, total=False):
+    """`key` is the hash under which the given API key is counted, and under which the gateway stores it."""
+
+    key: str
+
+
 class ResetDone(TypedDict):
     reset: bool
     at_ms: int
@@ -126,14 +133,16 @@ async def limit_check(limits: RateLimits, exchange: Exchange) -> None:
 @_post(
     "/v1/limits/peek",
     body=Peek,
-    answers={200: ("The verdict.", Checked)},
+    answers={200: ("The verdict.", Peeked)},
     errors=(404, *_ERRORS),
     only_reads=lambda _: True,
 )
 async def limit_peek(limits: RateLimits, exchange: Exchange) -> None:
     """Evaluate a check without charging it, or read one subject's counter of one policy."""
-    outcome = await limits.peek(exchange, _body(exchange, Peek, f'{_CHECK}, or with "policy" and "subject"'))
-    exchange.reply(_fields(outcome, outcome.policy_verdicts))
+    peek = _body(exchange, Peek, f'{_CHECK}, or with "policy" and "subject"')
+    outcome = await limits.peek(exchange, peek)
+    key = {"key": hashed_key(peek.key)} if peek.key else {}
+    exchange.reply(_fields(outcome, outcome.policy_verdicts) | key)
 
 
 @_post(

@@ -15,7 +15,7 @@ from kvstore.base.runtime.turns import Slices
 from kvstore.errors import InvalidArgument, KvError, TooLarge
 from kvstore.extensions.limits import run
 from kvstore.extensions.limits.leaderless import LeaderlessShards
-from kvstore.extensions.limits.policies import MatchedCheck, Policies, alone, caller_of
+from kvstore.extensions.limits.policies import OWN_GROUP, Counter, MatchedCheck, Policies, alone, caller_of
 from kvstore.extensions.limits.requests import Allowance, CallerFields, OneCheck, Peek, Reset
 from kvstore.extensions.limits.run import Outcome, Run
 from kvstore.reserved import LIMITS, RESERVED
@@ -234,6 +234,8 @@ class RateLimits:
                     self.verdict_counts[
                         counter.group.decode(), "allowed" if verdict.allowed else "refused"
                     ] += 1
+                    if not verdict.allowed:
+                        self._note_rejection(counter)
         if any(check.shadows for check in checks):
             # Number the shadow ops after the real ones, or a shard would take them for duplicates. A shard
             # got at most one real op per check.
@@ -243,7 +245,18 @@ class RateLimits:
             for outcome in outcomes:
                 for name, _, tried in outcome.shadows:
                     self.verdict_counts[name, "allowed" if tried.allowed else "would_refuse"] += 1
+                refusing = {name for name, _, tried in outcome.shadows if not tried.allowed}
+                for counter in outcome.check.shadows:
+                    if counter.name in refusing:
+                        self._note_rejection(counter)
         return outcomes
+
+    def _note_rejection(self, counter: Counter) -> None:
+        if counter.group != OWN_GROUP:
+            subject = counter.subject
+        else:  # The subject of a limit that is given in a check may be a secret, unless it is a hash.
+            subject = counter.home if counter.home.startswith(b"sha256:") else b""
+        self._backend.view.rejections.note(counter.group, subject)
 
     async def _try_shadows(
         self,

@@ -1,9 +1,11 @@
-"""Reports the cluster's hot keys and slow requests, leaving out those that the caller has no right to see."""
+"""Reports the cluster's hot keys, slow requests and rejections, as far as the caller may see them."""
 
 from __future__ import annotations
 
-from typing import Final, Required, TypedDict
+from collections import Counter, defaultdict
+from typing import Final, NotRequired, Required, TypedDict
 
+from kvstore import levels
 from kvstore.base.runtime.promises import Promise
 from kvstore.core.wire.peer import ActivityReply, ActivityRequest
 from kvstore.node.replication.status import ASK_S
@@ -17,6 +19,7 @@ from kvstore.types import NodeId
 FRESH_S: Final = 1.0
 """The nodes' reports are cached for this long, for all callers."""
 ROWS_MAX: Final = 50
+SUBJECTS_MAX: Final = 10
 
 
 class HotKeyRow(InSpace, total=False):
@@ -44,14 +47,32 @@ class SlowRequestRow(TypedDict, total=False):
     key_b64: str
 
 
+class RejectedSubject(TypedDict):
+    """`subject` has a part like `user:ann` for each thing that the policy counts by."""
+
+    subject: list[str]
+    count: int
+
+
+class RejectionRow(TypedDict):
+    """The checks that a policy has rejected in the last five to six minutes, or would have as a shadow
+    policy, and the subjects with the most. `policy` is null for limits that are given in checks. Of these,
+    only subjects that begin with `sha256:` are named, as those of gateway tokens do."""
+
+    policy: str | None
+    count: int
+    subjects: list[RejectedSubject]
+
+
 class ClusterActivity(TypedDict):
     """The most used keys, hottest first, and the requests that took at least `slow_ms`, newest first. The
-    nodes in `missing` have not reported."""
+    nodes in `missing` have not reported. Only administrators get `rejections`, from feature level 9 on."""
 
     slow_ms: int
     missing: list[str]
     hot_keys: list[HotKeyRow]
     slow_requests: list[SlowRequestRow]
+    rejections: NotRequired[list[RejectionRow]]
 
 
 class Activities:
@@ -68,12 +89,15 @@ class Activities:
             self._replies = backend.view.activity_of_all(ActivityRequest(0), ASK_S)
         replies = await self._replies
         reported = {node: reply for node, reply in replies.items() if reply is not None}
-        return ClusterActivity(
+        found = ClusterActivity(
             slow_ms=round(SLOW_S * 1000),
             missing=sorted(replies.keys() - reported.keys()),
             hot_keys=self._hot_keys(context.caller, reported),
             slow_requests=_slow_requests(context.caller, reported),
         )
+        if _sees_all(context.caller) and backend.view.features.has(levels.REJECTIONS):
+            found["rejections"] = _rejections(reported)
+        return found
 
     def _hot_keys(self, caller: Caller, replies: dict[NodeId, ActivityReply]) -> list[HotKeyRow]:
         rates: dict[bytes, tuple[float, float]] = {}
@@ -95,7 +119,7 @@ def _slow_requests(caller: Caller, replies: dict[NodeId, ActivityReply]) -> list
     """Return the slow requests that the caller may see, newest first. A request with a key is shown if the
     caller may read that key. A request without a key is shown only to its own user and to administrators, and
     so is the user's name in any request."""
-    sees_all = caller.is_observed or caller.rights.is_admin
+    sees_all = _sees_all(caller)
     rows = []
     for node, reply in sorted(replies.items()):
         for age_s, request in reply.slow_requests:
@@ -115,3 +139,26 @@ def _slow_requests(caller: Caller, replies: dict[NodeId, ActivityReply]) -> list
                     row.update(fields_of(request.key, "key"))
                 rows.append(row)
     return sorted(rows, key=lambda row: row["age_s"])[:ROWS_MAX]
+
+
+def _rejections(replies: dict[NodeId, ActivityReply]) -> list[RejectionRow]:
+    by_policy = defaultdict[bytes, Counter[bytes]](Counter)
+    for _, reply in sorted(replies.items()):
+        for each in reply.rejections:
+            by_policy[each.policy][each.subject] += each.count
+    rows = []
+    for policy, counts in sorted(by_policy.items()):
+        total = counts.total()
+        del counts[b""]
+        subjects = [
+            RejectedSubject(subject=subject.decode(errors="replace").split("\0"), count=count)
+            for subject, count in counts.most_common(SUBJECTS_MAX)
+        ]
+        rows.append(
+            RejectionRow(policy=policy.decode(errors="replace") or None, count=total, subjects=subjects)
+        )
+    return sorted(rows, key=lambda row: -row["count"])
+
+
+def _sees_all(caller: Caller) -> bool:
+    return caller.is_observed or caller.rights.is_admin

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Container
 
 from kvstore.base.encoding.cluster_status import Behind
 from kvstore.node.safety import Statuses
 from kvstore.types import NodeId
 
 
-def behind(statuses: Statuses) -> list[Behind]:
+def behind(statuses: Statuses, down: Container[NodeId] = ()) -> list[Behind]:
+    """A node that is `down` gains nothing, even if the estimate of what it lacks has shrunk."""
     now, earlier = Counter[NodeId](), Counter[NodeId]()
     for status in statuses.values():
         for lack in status.lacks:
             now[NodeId(lack.node)] += lack.byte_count
             earlier[NodeId(lack.node)] += lack.earlier_bytes
-    return [Behind(node, now[node], now[node] < earlier[node]) for node in sorted(now) if now[node] > 0]
+    return [
+        Behind(node, now[node], now[node] < earlier[node] and node not in down)
+        for node in sorted(now)
+        if now[node] > 0
+    ]

@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
+from kvstore import levels
 from kvstore.ports.redis.resp.port import RedisPort
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.support.redis_calls import PortClient
@@ -36,6 +37,37 @@ def test_the_view_adds_up_all_nodes_and_names_one_that_is_down() -> None:
     script.kill(N3)
     script.run(21.0)
     assert _activity(script) == {**found, "hot_keys": [], "missing": [N3]}
+
+
+def test_rejections_are_added_up_by_policy_and_subject_and_name_no_secret() -> None:
+    script = _started()
+
+    def send(node, method: str, route: str, **body) -> None:
+        headers = {"Content-Type": "application/json"}
+        assert (
+            script.ask(node, method, f"/v1/limits/{route}", json.dumps(body).encode(), headers).status == 200
+        )
+
+    send(N1, "PUT", "policies/pair", by=["user", "ip"], rate="1/hour")
+    send(N1, "PUT", "policies/trial", by="user", rate="1/hour", shadow=True)
+    script.run(2.0)
+    for node in (N1, N2, N3):
+        send(node, "POST", "check", user="ann", ip="10.0.0.1")
+        send(node, "POST", "peek", user="ann", ip="10.0.0.1")
+        for subject in ("secret", "sha256:7f"):
+            send(node, "POST", "check", limits=[{"name": "own", "subject": subject, "rate": "1/hour"}])
+    send(N2, "POST", "check", user="ann")
+    assert _activity(script)["rejections"] == [
+        {"policy": None, "count": 4, "subjects": [{"subject": ["sha256:7f"], "count": 2}]},
+        {"policy": "pair", "count": 2, "subjects": [{"subject": ["user:ann", "ip:10.0.0.1"], "count": 2}]},
+        {"policy": "trial", "count": 1, "subjects": [{"subject": ["user:ann"], "count": 1}]},
+    ]
+
+
+def test_rejections_are_absent_and_not_empty_while_some_nodes_may_not_count_them() -> None:
+    script = Script(level=levels.OLDEST)
+    script.start()
+    assert "rejections" not in _activity(script)
 
 
 def test_a_slow_request_is_listed_and_a_long_poll_is_not() -> None:
