@@ -193,7 +193,8 @@ class Compacted(NotApplied):
 
 
 class Conflict(NotApplied):
-    """A precondition on the key's revision failed. Field `current_revision` (0: absent)."""
+    """A precondition on the key's revision failed. Field `current_revision` (0: absent). When a lock is to be
+    freed: no holder has the fence, which is in the field `fence`."""
 
     code, http_status, title = "precondition-failed", 412, "Precondition failed"
 

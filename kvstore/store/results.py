@@ -51,6 +51,7 @@ LOCKED: Final = 7
 """A transaction holds a key of the command. No op was applied, and sessions do not store this result."""
 LEASE_NOT_FOUND: Final = 8
 LOCK_LOST: Final = 9
+"""Followed by True if an administrator has freed the lock."""
 REFUSED: Final = 10
 """The op's deadline (`not_after`) has passed or is too far ahead, so the sender must build the op again with
 a new deadline. Sessions do not store this result."""
@@ -77,6 +78,8 @@ TOO_MUCH: Final = 25
 OTHER_PERMITS: Final = 62
 """In a result, this code is followed by the permits that the semaphore has, and the number that the op asked
 for."""
+NO_SUCH_HOLDER: Final = 63
+"""Followed by the fence that no holder of the lock has."""
 OVER_QUOTA: Final = 40
 """In a result, this code is followed by the fields of the op `Refuse`."""
 ITEM_LOST: Final = 30
@@ -199,7 +202,12 @@ _ERRORS: Final[dict[int, Callable[..., KvError]]] = {
     ),
     LOCKED: lambda: TxnConflict("a transaction holds a key of this request"),
     LEASE_NOT_FOUND: lambda: LeaseNotFound("there is no such lease; it may have expired"),
-    LOCK_LOST: lambda: LockLost("this token no longer holds the lock or waits for it"),
+    LOCK_LOST: lambda is_freed=False: LockLost(
+        "an administrator has freed it" if is_freed else "this token no longer holds the lock or waits for it"
+    ),
+    NO_SUCH_HOLDER: lambda fence: Conflict(
+        f"no holder has fence {fence} now, so nothing was freed", fence=fence
+    ),
     ITEM_LOST: lambda: ItemLost(
         "this token no longer holds the item: its time ran out, or it was acknowledged, given back or deleted"
     ),

@@ -14,7 +14,7 @@ from kvstore.store.etcd.ops import EtcdAdvance, EtcdCountingShrink, EtcdCounting
 from kvstore.store.key_index.ops import IndexKeys
 from kvstore.store.kv.ops import ExpireUntil, LowerHistoryBound, PutOptions, RangeOptions
 from kvstore.store.leases.ops import Grant
-from kvstore.store.locks.ops import Poll, Wait
+from kvstore.store.locks.ops import Free, Poll, Renew, Stamp, Wait
 from kvstore.store.long_outages import LongOutage
 from kvstore.store.outages import Outage
 from kvstore.store.queues import ops as queues
@@ -131,6 +131,14 @@ WAIT_OPS: dict[str, commands.Op] = {
     "wait-outage": Outage(700),
     "wait-shorter": Wait(b"_locks/l", b"b" * 16, 2, 9_000, 3_000, 20_000, b"v", 1),
 }
+FREE_OPS: dict[str, commands.Op] = {
+    "stamp-holder-enters": Wait(b"_locks/l", b"a" * 16, 1, 9_000, 3_000, 20_000, b"v", 1),
+    "stamp-waiter-enters": Wait(b"_locks/l", b"b" * 16, 2, 9_000, 8_000, 20_000, b"v", 1),
+    "stamp": Stamp(b"_locks/l", b"b" * 16),
+    "free-stale": Free(b"_locks/l", 99),
+    "free": Free(b"_locks/l", 1),
+    "free-renewal": Renew(b"_locks/l", b"a" * 16),
+}
 HOLD_INDEX_OPS: dict[str, commands.Op] = {
     "indexed-outage": Outage(700),
     "indexed-put": queues.Enqueue(b"q", b"v"),
@@ -205,6 +213,7 @@ def current() -> dict[str, str]:
         UNTIL_OPS,
         LONG_OUTAGE_OPS,
         GAP_OPS,
+        FREE_OPS,
     )
     return {name: line for sample in samples for name, line in applied(sample).items()}
 

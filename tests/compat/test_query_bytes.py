@@ -39,7 +39,15 @@ from kvstore.store.leases.queries import (
     LeaseTimes,
     LeaseUses,
 )
-from kvstore.store.locks.queries import FindClaim, FindHolder, HolderAnswer, LastHold
+from kvstore.store.locks.queries import (
+    FindClaim,
+    FindHolder,
+    FindQueue,
+    HolderAnswer,
+    LastHold,
+    Member,
+    QueueAnswer,
+)
 from kvstore.store.majority_loss.queries import Txns, Written
 from kvstore.store.ops import type_argument
 from kvstore.store.queries import QUERIES, decode, packed_answer
@@ -94,6 +102,7 @@ SENT = [
     (EndedLeases(0, 5), ("lease_ends", 0, 5)),
     (FindClaim(b"n", b"c"), ("claim", b"n", b"c")),
     (FindHolder(b"n"), ("holder", b"n")),
+    (FindQueue(b"n", 5), ("lock_queue", b"n", 5)),
     (Counters([(b"g", b"s")], None), ("counters", [(b"g", b"s")], None)),
     (Counters([], IDENTITY), ("counters", [], msgspec.structs.astuple(IDENTITY))),
     (Front(b"q", 7, True), ("queue_front", b"q", 7, True)),
@@ -153,6 +162,11 @@ def test_a_query_keeps_its_bytes_and_gets_the_answer_that_it_declares(query, sen
     [
         (FindHolder(b"n"), HolderAnswer(b"v", 3, 900, 0), [b"v", 3, 900, 0]),
         (FindHolder(b"n"), HolderAnswer(b"v", 3, 900, 0, 2, []), [b"v", 3, 900, 0, 2, []]),
+        (
+            FindQueue(b"n", 5),
+            QueueAnswer([Member(b"v", 3, 900, 7)], [Member(b"w", 0, 800, None)], 1, 1),
+            [[[b"v", 3, 900, 7]], [[b"w", 0, 800, None]], 1, 1],
+        ),
         (Changes(1, {}), ChangePage([], 2), [[], 2]),
         (Changes(1, {}), ChangePage([], 2, 7), [[], 2, 7]),
         (Scan(b"", None, {}), ScanPage([], False, 1, None), [[], False, 1, None]),

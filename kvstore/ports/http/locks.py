@@ -10,12 +10,13 @@ import msgspec
 from kvstore import units
 from kvstore.base.encoding import api
 from kvstore.base.encoding.bodies import Duration, Text, bytes_of, named_bytes
-from kvstore.errors import KeyNotFound
-from kvstore.ports.http.exchange import Exchange
+from kvstore.errors import InvalidArgument, KeyNotFound
+from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.kv import FRESHNESS, age_head, consistency_of
-from kvstore.ports.http.routes import IDENTITY, Routes
+from kvstore.ports.http.routes import IDENTITY, Parameter, Routes
 from kvstore.service.coordination.locks import CurrentHolder, Queue, StillWaiting, Terms
 from kvstore.store.locks.ops import TTL_MS_MAX, TTL_MS_MIN, WAIT_MS_MAX
+from kvstore.store.locks.queue import ENTRIES_MAX
 
 
 class _Request(msgspec.Struct, forbid_unknown_fields=True):
@@ -49,9 +50,16 @@ class Waiting(TypedDict):
     token: str
 
 
+class OneWaiter(TypedDict):
+    waited_ms: int | None
+    value: NotRequired[str]
+    value_b64: NotRequired[str]
+
+
 class OneHolder(TypedDict):
     fence: int
     ttl_ms: int
+    held_ms: int | None
     value: NotRequired[str]
     value_b64: NotRequired[str]
 
@@ -63,6 +71,7 @@ class Holder(OneHolder):
     waiting: int
     permits: NotRequired[int]
     holders: NotRequired[list[OneHolder]]
+    waiters: NotRequired[list[OneWaiter] | None]
 
 
 class Kept(TypedDict):
@@ -74,6 +83,10 @@ class Released(TypedDict):
     released: bool
 
 
+class Freed(TypedDict):
+    freed: bool
+
+
 _EXPECTED: Final = 'an object with "ttl", like "10s", and possibly "wait" and "value"'
 _WAITING: Final = ("Only with KV-Poll: repeat the request at once, with `poll` in that header.", Waiting)
 _TAKE: Final = {
@@ -81,7 +94,14 @@ _TAKE: Final = {
     "headers": (*IDENTITY, "KV-Poll"),
     "errors": (404, 409, 413, 421, 422, 429, 501, 503, 504, 507),
 }
-_SHOW: Final = {"grant": "lock", "parameters": FRESHNESS, "errors": (404, 421, 501, 503, 504)}
+_WAITERS: Final = Parameter("waiters", "integer", f"List the first so many waiters, at most {ENTRIES_MAX}.")
+_SHOW: Final = {"grant": "lock", "parameters": (*FRESHNESS, _WAITERS), "errors": (404, 421, 501, 503, 504)}
+_FREE: Final = {
+    "parameters": (Parameter("fence", "integer", "The fence of the holder to remove. It is required."),),
+    "headers": IDENTITY,
+    "answers": {200: ("That holder is removed.", Freed)},
+    "errors": (409, 412, 421, 422, 429, 501, 503, 504),
+}
 _HOLD: Final = {"grant": "lock", "errors": (404, 421, 429, 503, 504)}
 
 routes = Routes()
@@ -104,6 +124,12 @@ async def lock(exchange: Exchange, name: str) -> None:
 async def lock_holder(exchange: Exchange, name: str) -> None:
     """Show the holder of a lock, or the holders of a semaphore."""
     await _show_holder(exchange, _lock(exchange, name))
+
+
+@routes.add("DELETE", "/v1/locks/{name}", audit="lock free", **_FREE)
+async def lock_free(exchange: Exchange, name: str) -> None:
+    """Take a lock, or a permit of a semaphore, from the holder with this `fence`. The next waiter gets it."""
+    await _free(exchange, _lock(exchange, name))
 
 
 @routes.add("DELETE", "/v1/locks/{name}/{token}", answers={200: ("Released.", Released)}, **_HOLD)
@@ -134,6 +160,12 @@ async def campaign(exchange: Exchange, name: str) -> None:
 async def election(exchange: Exchange, name: str) -> None:
     """Show the leader of an election."""
     await _show_holder(exchange, _election(exchange, name))
+
+
+@routes.add("DELETE", "/v1/elections/{name}", audit="election free", **_FREE)
+async def election_free(exchange: Exchange, name: str) -> None:
+    """Take the leadership from the leader with this `fence`. The next candidate gets it."""
+    await _free(exchange, _election(exchange, name))
 
 
 @routes.add("DELETE", "/v1/elections/{name}/{token}", answers={200: ("Resigned.", Released)}, **_HOLD)
@@ -176,7 +208,8 @@ async def _take(exchange: Exchange, queue: Queue, body: _Request, permits: int =
 
 
 async def _show_holder(exchange: Exchange, queue: Queue) -> None:
-    state = await queue.holder(*consistency_of(exchange.query))
+    waiters_max = api.integer_of(exchange.query, "waiters", 0, ENTRIES_MAX) or 0
+    state = await queue.holder(*consistency_of(exchange.query), waiters_max)
     head = age_head(state.staleness_s)
     if not state.holders:
         exchange.fail(KeyNotFound("there is no holder"), head)
@@ -186,11 +219,16 @@ async def _show_holder(exchange: Exchange, queue: Queue) -> None:
     if state.permits > 1:
         fields["permits"] = state.permits
         fields["holders"] = [_holder_fields(exchange, holder) for holder in state.holders]
+    if waiters_max:
+        fields["waiters"] = state.waiters and [
+            named_bytes("value", each.value, {"waited_ms": each.waited_ms}, exchange.wants_msgpack)
+            for each in state.waiters
+        ]
     exchange.reply(fields, head=head, clock_ms=state.clock_ms)
 
 
 def _holder_fields(exchange: Exchange, holder: CurrentHolder, **more: int) -> dict[str, Any]:
-    fields = {"fence": holder.fence, "ttl_ms": holder.left_ms, **more}
+    fields = {"fence": holder.fence, "ttl_ms": holder.left_ms, "held_ms": holder.held_ms, **more}
     return named_bytes("value", holder.value, fields, exchange.wants_msgpack)
 
 
@@ -201,6 +239,16 @@ async def _renew(exchange: Exchange, queue: Queue, token: str) -> None:
 
 async def _release(exchange: Exchange, queue: Queue, token: str) -> None:
     exchange.reply(Released(released=True), clock_ms=await queue.release(_claim_of(token)))
+
+
+async def _free(exchange: Exchange, queue: Queue) -> None:
+    if (fence := api.integer_of(exchange.query, "fence", 1, api.INT64_MAX)) is None:
+        raise InvalidArgument(
+            "give the holder's `fence`, which a GET shows, or release the lock with its token"
+        )
+    exchange.act.note(fence=fence)
+    answer = await queue.free(fence)
+    exchange.reply(Freed(freed=True), 200, REPLAYED if answer.result.replayed else b"", answer.clock_ms)
 
 
 def _claim_of(token: str) -> bytes:

@@ -38,23 +38,38 @@ little later than it. So when a holder expires, a shorter silence is enough.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 
 from kvstore.store import deadlines, outages
+from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, CHANGE_EXPIRE
 from kvstore.store.kv import mvcc
-from kvstore.store.locks.ops import Enter, EnterSemaphore, Leave, LeaveResult, LockResult, Poll, Renew, Wait
+from kvstore.store.locks.ops import (
+    Enter,
+    EnterSemaphore,
+    Free,
+    Leave,
+    LeaveResult,
+    LockResult,
+    Poll,
+    Renew,
+    Stamp,
+    Wait,
+)
 from kvstore.store.ops import applies
 from kvstore.store.results import (
     IDENTITY_MISMATCH,
     LOCK_LOST,
+    NO_SUCH_HOLDER,
     OK,
     OTHER_PERMITS,
     QUEUE_FULL,
     REFUSED,
+    Ok,
     Refusal,
 )
 from kvstore.store.write_batch import WriteBatch
@@ -76,6 +91,7 @@ ATTEMPTS_MAX: Final = 16
 """An entry remembers only this many of its latest attempts."""
 RELEASED: Final = 1
 EXPIRED: Final = 2
+FREED: Final = 3
 OVER_MS: Final = 60_000
 """How long a claim is remembered after it has released or lost the lock."""
 
@@ -111,12 +127,15 @@ class QueueEntry(msgspec.Struct, array_like=True):
     """The latest attempt was a `Poll`."""
     is_timed: bool = False
     """The latest attempt was a `Wait`."""
+    since_ms: int | None = None
+    """The shard clock at which the entry began to wait or, if it holds, to hold. None without a `Stamp`."""
 
     def pack(self) -> bytes:
-        """Leaves out the fields of feature levels 7 and 8 while they are unused."""
-        if self.is_timed:
+        """Leaves out the fields of feature levels 7 to 9 while they are unused."""
+        if self.since_ms is not None:
             return _encode(self)
-        return _encode(msgspec.structs.astuple(self)[: -1 if self.outages_ms or self.polls else -3])
+        unused_count = 1 if self.is_timed else 2 if self.outages_ms or self.polls else 4
+        return _encode(msgspec.structs.astuple(self)[:-unused_count])
 
     def ends_ms(self, outages_ms: int) -> int:
         """`due_ms`, extended by the outages since it was set. `outages_ms` is their present total."""
@@ -154,7 +173,7 @@ class ClaimRecord(msgspec.Struct, array_like=True):
     void_ms: int = 0
     """Attempts with a `not_after` up to this value have been withdrawn."""
     over: int = 0
-    """`RELEASED` or `EXPIRED`, if the claim has held the lock and no longer does."""
+    """`RELEASED`, `EXPIRED` or `FREED`, if the claim has held the lock and no longer does."""
     due_ms: int = 0
     """When this record expires, if the claim has no queue entry."""
     fence: int = 0
@@ -165,6 +184,13 @@ class ClaimRecord(msgspec.Struct, array_like=True):
 decode_head = msgspec.msgpack.Decoder(QueueHead).decode
 decode_entry = msgspec.msgpack.Decoder(QueueEntry).decode
 decode_claim = msgspec.msgpack.Decoder(ClaimRecord).decode
+
+
+def holders_of(tablet: Engine | WriteBatch, name: bytes, head: QueueHead) -> Iterator[tuple[int, QueueEntry]]:
+    """Yields the holders with their serial numbers, oldest first."""
+    prefix, first = keys.queue(name), head.holder if head.permits == 1 else 1
+    for key, record in tablet.scan(prefix + keys.number(first), prefix + keys.number(head.holder + 1)):
+        yield int.from_bytes(key[-8:], "big"), decode_entry(record)
 
 
 class Queue:
@@ -194,6 +220,11 @@ class Queue:
     def claimed(self, claim: bytes) -> tuple[ClaimRecord | None, QueueEntry | None]:
         known = self.claim_record(claim)
         return known, self.entry(known.order) if known is not None and known.order else None
+
+    def holder_with(self, fence: int) -> tuple[int, QueueEntry] | None:
+        head = QueueHead(self.holder, permits=self.permits)
+        holders = holders_of(self.batch, self.name, head) if self.count else ()
+        return next(((order, entry) for order, entry in holders if entry.fence == fence), None)
 
     def _write_head(self) -> None:
         head = (self.holder, self._last, self.count, self.permits)
@@ -243,16 +274,18 @@ class Queue:
 
     def _make_holder(self, order: int, entry: QueueEntry) -> None:
         self.holder = order
+        if entry.since_ms is not None:
+            entry.since_ms = self.batch.clock_ms
         old = self.batch.head(b"h" + self.name)
         entry.fence, _ = mvcc.write_head(self.batch, self.name, old, entry.value, records.NO_ATTRIBUTES)
         self.write_claim(entry.claim, None, ClaimRecord(order, fence=entry.fence))
 
-    def end(self, order: int, entry: QueueEntry, kind: int) -> None:
-        """Removes an entry. If it was a holder, the next waiting entry gets the lock. If no entry is left,
-        the lock's key is deleted, and watches see a change of `kind` (CHANGE_DELETE or CHANGE_EXPIRE)."""
-        self._remove(order, entry, EXPIRED if kind == CHANGE_EXPIRE else RELEASED)
+    def end(self, order: int, entry: QueueEntry, over: int) -> None:
+        """Removes an entry, which is `RELEASED`, `EXPIRED` or `FREED`. If it was a holder, the next waiting
+        entry gets the lock. If no entry is left, the lock's key expires or is deleted."""
+        self._remove(order, entry, over)
         if entry.fence:
-            self._hand_over(kind)
+            self._hand_over(CHANGE_EXPIRE if over == EXPIRED else CHANGE_DELETE)
         self._write_head()
 
     def _remove(self, order: int, entry: QueueEntry, over: int) -> None:
@@ -359,7 +392,7 @@ def _enter(batch: WriteBatch, op: Enter) -> LockResult | Refusal:
             queue.set_due(known.order, entry, min(entry.due_ms, batch.clock_ms + entry.stay_ms(wait_ms)))
         return queue.result_of(known.order, entry)
     if known is not None and known.over:
-        return Refusal([LOCK_LOST])
+        return _lost(known)
     if not is_in_time or (known is not None and not_after_ms <= known.void_ms):
         return Refusal([REFUSED, 0 if known is None else known.void_ms])
     if permits != queue.permits or not (queue.has_free_permit or wait_ms):
@@ -378,7 +411,7 @@ def _enter(batch: WriteBatch, op: Enter) -> LockResult | Refusal:
 
 
 @applies(Leave)
-def _leave(batch: WriteBatch, op: Leave) -> LeaveResult:
+def _leave(batch: WriteBatch, op: Leave) -> LeaveResult | Refusal:
     not_after_ms = op.not_after_ms
     queue = Queue(batch, op.name)
     known, entry = queue.claimed(op.claim)
@@ -394,8 +427,10 @@ def _leave(batch: WriteBatch, op: Leave) -> LeaveResult:
             if entry.attempts and not (entry.polls and op.keeps_lock):
                 queue.write(known.order, entry)
                 return queue.left(ended=False)
-        queue.end(known.order, entry, CHANGE_DELETE)
+        queue.end(known.order, entry, RELEASED)
         return queue.left(ended=True)
+    if not_after_ms is None and known is not None and known.over == FREED:
+        return _lost(known)
     known_void_ms = 0 if known is None else known.void_ms
     if not_after_ms is not None and not_after_ms > known_void_ms and not_after_ms >= batch.clock_ms:
         # The `Enter` is still in flight, or was refused. Record the withdrawal in case it arrives later.
@@ -410,10 +445,33 @@ def _renew(batch: WriteBatch, op: Renew) -> LockResult | Refusal:
     queue = Queue(batch, op.name)
     known, entry = queue.claimed(op.claim)
     if known is None or entry is None or not entry.fence:
-        return Refusal([LOCK_LOST])
+        return _lost(known)
     entry.is_taken = True
     queue.set_due(known.order, entry, batch.clock_ms + entry.ttl_ms)
     return queue.result_of(known.order, entry)
+
+
+def _lost(known: ClaimRecord | None) -> Refusal:
+    return Refusal([LOCK_LOST, True] if known is not None and known.over == FREED else [LOCK_LOST])
+
+
+@applies(Stamp)
+def _stamp(batch: WriteBatch, op: Stamp) -> Ok:
+    queue = Queue(batch, op.name)
+    known, entry = queue.claimed(op.claim)
+    if known is not None and entry is not None and entry.since_ms is None:
+        entry.since_ms = batch.clock_ms
+        queue.write(known.order, entry)
+    return Ok(OK)
+
+
+@applies(Free)
+def _free(batch: WriteBatch, op: Free) -> Ok | Refusal:
+    queue = Queue(batch, op.name)
+    if (found := queue.holder_with(op.fence)) is None:
+        return Refusal([NO_SUCH_HOLDER, op.fence])
+    queue.end(*found, FREED)
+    return Ok(OK)
 
 
 def expire_entry(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
@@ -431,7 +489,7 @@ def expire_entry(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
         if entry.fence and not entry.is_taken and (doubt_ms := queue.doubt_ms()):
             queue.set_due(order, entry, batch.clock_ms + doubt_ms)
         else:
-            queue.end(order, entry, CHANGE_EXPIRE)
+            queue.end(order, entry, EXPIRED)
     return True
 
 

@@ -513,6 +513,7 @@ def schedules(http):
         http("schedule_delete", queue, name)
 
 
+@CASES.add("lock_free", "election_free")
 @CASES.add(
     "lock", "lock_holder", "lock_keepalive", "unlock", "campaign", "election", "election_keepalive", "resign"
 )
@@ -528,9 +529,12 @@ def locks_and_elections(http):
         http(leave, name, token)
     permit = {"ttl": "1h", "permits": locks.PERMITS_MAX, "value": "\0" * locks.VALUE_BYTES_MAX}
     tokens = [http("lock", name, body=permit)["token"] for _ in range(locks.PERMITS_MAX)]
-    assert len(http("lock_holder", name)["holders"]) == len(tokens)
-    for token in tokens:
+    holders = http("lock_holder", name, waiters=1000)["holders"]
+    assert len(holders) == len(tokens)
+    http("lock_free", name, fence=holders[-1]["fence"])
+    for token in tokens[:-1]:
         http("unlock", name, token)
+    http("election_free", name, fence=http("campaign", name, body={"ttl": "1h", "value": "v"})["fence"])
 
 
 def document_count(http):

@@ -27,8 +27,9 @@ DOCUMENTS = {
 LARGE_ITEMS = 30
 
 
-def rows_of_lock(take, show, keep, leave):
+def rows_of_lock(take, show, keep, leave, free):
     return {
+        free: lambda h: h(free, name := h.held(take)[0], fence=h(show, name, waiters=5)["fence"]),
         take: lambda h: h.held(take),
         show: lambda h: h(show, h.held(take)[0]),
         keep: lambda h: h(keep, *h.held(take)),
@@ -71,8 +72,8 @@ ROWS = {
         "lease_keepalive": lambda h: h("lease_keepalive", "l"),
         "lease_keepalive_many": lambda h: h("lease_keepalive_many", body={"leases": ["l"]}),
         "lease_revoke": lambda h: (h.large(lease=(lease := h.lease())), h("lease_revoke", lease)),
-        **rows_of_lock("lock", "lock_holder", "lock_keepalive", "unlock"),
-        **rows_of_lock("campaign", "election", "election_keepalive", "resign"),
+        **rows_of_lock("lock", "lock_holder", "lock_keepalive", "unlock", "lock_free"),
+        **rows_of_lock("campaign", "election", "election_keepalive", "resign", "election_free"),
         "queue_put": lambda h: h("queue_put", "q", body=b"v"),
         "queue_put_many": lambda h: h("queue_put_many", "q", body={"items": [{"value": "v"}] * 2}),
         "queue_cancel": lambda h: h("queue_cancel", "q", id=h.take().partition("-")[0]),

@@ -85,6 +85,8 @@ ROWS = {
         ),
         **each("lease_keepalive lease_revoke", lambda h, name: h(name, h.lease())),
         **each("lock_keepalive unlock", lambda h, name: h(name, *h.held("lock"))),
+        "lock_free": lambda h: h("lock_free", h.name, fence=h.fence("lock")),
+        "election_free": lambda h: h("election_free", h.name, fence=h.fence("campaign")),
         **each("election_keepalive resign", lambda h, name: h(name, *h.held("campaign"))),
         **each("queue_take queue_retry queue_discard queue_delete", lambda h, name: h(name, h.queue())),
         **each("queue_ack queue_release queue_keepalive", lambda h, name: h(name, h.name, h.job()["token"])),
@@ -158,6 +160,9 @@ class Caller(PortCaller):
 
     def held(self, take):
         return self.name, self.do(take, self.name, body=CLAIM)["token"]
+
+    def fence(self, take):
+        return self.do(take, self.name, body=CLAIM)["fence"]
 
     def queue(self):
         self.do("queue_put", self.name)

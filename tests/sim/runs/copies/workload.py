@@ -220,14 +220,14 @@ def keep_lease_briefly(user: User) -> None:
     user.http("PUT", f"/v1/leases/{lease}/keepalive")
 
 
-@causes("locks", "Enter EnterSemaphore Renew Leave")
+@causes("locks", "Enter EnterSemaphore Renew Leave Stamp Free")
 def lock(user: User) -> None:
     path = user.rng.choice(LOCKS)
     wanted = {"ttl": BRIEF_S, "wait": 0, "value": "me"} | ({"permits": 2} if "semaphore" in path else {})
-    token = user.http("POST", f"/v1/{path}", wanted)["token"]
-    user.http("PUT", f"/v1/{path}/{token}/keepalive")
+    held = user.http("POST", f"/v1/{path}", wanted)
+    user.http("PUT", f"/v1/{path}/{held['token']}/keepalive")
     if user.maybe():
-        user.http("DELETE", f"/v1/{path}/{token}")
+        user.http("DELETE", f"/v1/{path}" + user.rng.choice((f"/{held['token']}", f"?fence={held['fence']}")))
 
 
 @causes("queues", "Append TakeMany Extend Acknowledge GiveBack Purge")

@@ -123,6 +123,8 @@ ROWS: dict[str, Row] = {
     "election": Row("/v1/elections/app", "lock app", "lock apq"),
     "resign": Row(f"/v1/elections/app/{'0' * 32}", "lock app", "lock apq"),
     "election_keepalive": Row(f"/v1/elections/app/{'0' * 32}/keepalive", "lock app", "lock apq"),
+    "lock_free": Row("/v1/locks/app?fence=1", "admin", "lock app"),
+    "election_free": Row("/v1/elections/app?fence=1", "admin", "lock app"),
     "queue_put": Row("/v1/queues/app/items", "queue app", "queue apq"),
     "queue_take": Row("/v1/queues/app/take", "queue app", "lock app"),
     "queue_ack": Row("/v1/queues/app/1-00/ack", "queue app", "queue apq"),

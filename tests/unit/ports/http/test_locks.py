@@ -330,7 +330,8 @@ def test_the_holder_of_a_lock_can_be_read(node: ApiNode) -> None:
     node.problem(node.ask("GET", JOBS), 404, "key-not-found")
     fence = node.ask_json("POST", JOBS, {"ttl": "10s", "value": "me"}).content["fence"]
     take(node, wait="5s")
-    assert node.ask("GET", JOBS).content == {"fence": fence, "ttl_ms": 10_000, "waiting": 1, "value": "me"}
+    shown = {"fence": fence, "ttl_ms": 10_000, "held_ms": 0, "waiting": 1, "value": "me"}
+    assert node.ask("GET", JOBS).content == shown
 
 
 def test_the_token_is_shown_to_nobody_else(node: ApiNode) -> None:
