@@ -11,9 +11,10 @@ import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from urllib.parse import quote
 
 import redis
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 CHROMIUM = shutil.which("chromium-headless-shell") or shutil.which("chromium")
 """The shell has the same engine, and takes a third of the processor time."""
@@ -113,6 +114,18 @@ def save(page: Page) -> None:
 
 
 LONG_NAME = "reports/" + "-".join(["quarterly-sales-by-region"] * 12) + ".csv"
+
+
+def row_with(within: Page | Locator, text: str) -> Locator:
+    return within.get_by_role("row").filter(has_text=text)
+
+
+def bury(api: Api, queue: str, value: str, error: str = "failed") -> None:
+    """Add a dead letter to a queue in which no job waits."""
+    path = f"/v1/queues/{quote(queue, safe='')}"
+    api("POST", f"{path}/items", value.encode())
+    token = api("POST", f"{path}/take?max_deliveries=1")["token"]
+    api("POST", f"{path}/{token}/release?error={quote(error, safe='')}")
 
 
 def furnish_redis(url: str) -> None:

@@ -332,7 +332,7 @@ def test_dead_letters_are_listed_with_their_errors_as_text(page, api):
     page.goto("#/queues")
     page.get_by_role("row").filter(has_text="mail").get_by_role("link", name="1").click()
     cells = page.get_by_role("row").filter(has_text="to ann").get_by_role("cell")
-    expect(cells).to_have_text([re.compile(r"\d+"), "to ann", "1", MARKUP])
+    expect(cells).to_have_text([re.compile(r"\d+"), "to ann", "1", MARKUP, "Retry · Discard"])
 
 
 def test_running_and_delayed_jobs_are_listed_and_cancelled(page, api):
@@ -343,9 +343,9 @@ def test_running_and_delayed_jobs_are_listed_and_cancelled(page, api):
     page.get_by_role("link", name="hooks").click()
     shows(page, MARKUP)
     page.get_by_role("button", name="Cancel job").click()
-    page.get_by_role("button", name="Delete").click()
-    shows(page, "No item is running.")
-    page.get_by_role("link", name="Delayed items").click()
+    press(page, "Delete job")
+    shows(page, "This queue has no running jobs.")
+    page.get_by_role("link", name="Delayed").click()
     shows(page, MARKUP)
     assert api("DELETE", "/v1/queues/hooks") == {"deleted": 1}
 

@@ -2,47 +2,66 @@
 
 import { get } from "./api.js";
 import { field, fromText } from "./bytes.js";
+import { command } from "./commands.js";
 import { h, patch } from "./dom.js";
 import { count, duration, milliseconds, size } from "./format.js";
 import { isLimited } from "./grants.js";
+import { unanswered, whyEmpty } from "./lists.js";
 import { poll } from "./live.js";
-import { address, badge, brief, card, heading, muted, name, pager, table, unfolding } from "./parts.js";
+import { address, badge, brief, card, empty, heading, muted, name, pager, table, unfolding } from "./parts.js";
 import { ETCD } from "./spaces.js";
 
 const EVERY_MS = 5000;
 const QUOTAS_MAX = 50;
+/** The node reports this many hot keys and slow requests, and this much of a key in its stored form. */
+const [ROWS_MAX, KEY_BYTES_MAX] = [50, 256];
 /** From this share of a quota on, it is nearly full. */
 const NEARLY = 0.9;
 
 export function activity(page) {
-  const content = h("div.stack");
+  const [top, quotas, content] = [h("div"), h("div"), h("div.stack")];
   poll(page, EVERY_MS, async (signal) => {
-    const [found, stored] = await Promise.all([
-      get("v1/activity", {}, signal),
-      !isLimited() && get("v1/quotas", {}, signal),
-    ]);
-    const missing = `Not included, because they did not answer: ${found.missing.join(", ")}.`;
+    const found = await get("v1/activity", {}, signal);
+    patch(top, found.missing.length > 0 && unanswered(found.missing));
     patch(
       content,
-      h("div", found.missing.length > 0 && h("p.notice.warning", missing)),
-      h("div", stored && card("Quotas", quotaTable(page, stored.quotas))),
-      card("Hot keys", hotTable(found.hot_keys)),
-      card("Slow requests", slowTable(found)),
+      card("Hot keys", hotTable(found.hot_keys), limitOf(found.hot_keys, "busiest")),
+      card("Slow requests", slowTable(found), limitOf(found.slow_requests, "newest")),
       h("p.muted", "Rates are estimates from samples.", isLimited() && " You see only keys that you may read."),
     );
   });
-  return [heading("Activity"), content];
+  // Quotas need a majority. The rest does not, and is most wanted when there is none.
+  const report = (error) => {
+    const reason = [503, 504].includes(error?.status) ? "no majority of the nodes answers" : error?.message;
+    if (error) patch(quotas, card("Quotas", empty(`The quotas cannot be read: ${reason}.`)));
+  };
+  if (!isLimited()) {
+    poll({ ...page, report }, EVERY_MS, async (signal) => {
+      patch(quotas, card("Quotas", quotaTable(page, (await get("v1/quotas", {}, signal)).quotas)));
+    });
+  }
+  return [heading("Activity"), top, quotas, content];
 }
 
-/** Links to the key of a hot key or slow request, in its key space. */
+const limitOf = (rows, which) => rows.length >= ROWS_MAX && h("p.progress", `These are the ${ROWS_MAX} ${which}.`);
+
+/** Links to the key of a hot key or slow request, in its key space. What may be only a prefix links to a list. */
 function keyCell(row) {
   if (!("key" in row || "key_b64" in row)) return "";
   const key = field(row, "key");
-  const link = (page, query) => h("a", { href: address(page, query) }, name(key, 60));
+  const link = (page, query, mark) => h("a", { href: address(page, query) }, name(key, 60), mark && "…");
+  const isCut = (base) => base.length + key.length >= KEY_BYTES_MAX;
   if (row.space === "queue") return [muted("queue "), name(key, 60)];
-  if (row.space === "etcd") return [muted("etcd "), link("key", { key: ETCD + key })];
-  if (row.space !== "redis") return link("key", { key });
-  return [muted(`Redis ${row.database} `), link("redisKey", { database: `${row.database}`, key })];
+  // A read of a range is counted for its first key, which need not exist.
+  if (row.space === "etcd") return [muted("etcd "), link("keys", { prefix: ETCD + key }, isCut(ETCD))];
+  if (row.space === "redis") {
+    const database = `${row.database}`;
+    const isLong = isCut(`_redis/{db${database}}/`);
+    const own = isLong ? link("redis", { database, prefix: key }, true) : link("redisKey", { database, key });
+    return [muted(`Redis ${database} `), own];
+  }
+  // Of the gateway's keys, the node names only the folder.
+  return isCut("") || key.startsWith("_gateway/") ? link("keys", { prefix: key }, true) : link("key", { key });
 }
 
 function hotTable(rows) {
@@ -78,7 +97,8 @@ function quotaTable(page, quotas) {
     use(quota.used_keys, quota.max_keys, count),
   ];
   const rows = quotas.slice(first, first + QUOTAS_MAX).map(cells);
-  const nothing = ["No quotas. ", h("code", "kvctl quota set"), " makes one."];
+  const none = ["No quotas. ", command("kvctl quota set logs --prefix logs/ --bytes 2GiB"), " makes one."];
+  const nothing = whyEmpty(page, null, "quota", none);
   const next = first + QUOTAS_MAX < quotas.length && `${first + QUOTAS_MAX}`;
   return [table(["Name", "For", "State", "#Size", "#Keys"], rows, nothing), pager(page, next)];
 }

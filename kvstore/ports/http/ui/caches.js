@@ -2,19 +2,21 @@
 
 import { get, request, segment } from "./api.js";
 import { field, fromText, unescaped } from "./bytes.js";
-import { documentTable } from "./documents.js";
+import { command } from "./commands.js";
+import { documentPage, documentTable } from "./documents.js";
 import { h } from "./dom.js";
-import { count, size } from "./format.js";
+import { count, percent, size } from "./format.js";
 import { badge, brief, card, form, heading, input, muted } from "./parts.js";
 import { viewer } from "./value.js";
 
 export function caches(page) {
-  const listing = documentTable(page, {
+  if (page.query.name) return documentPage(page, "v1/caches", "Cache");
+  const { listing } = documentTable(page, {
     path: "v1/caches",
-    keyPrefix: "_caches/",
+    noun: "cache",
     columns: ["Policy", "#Capacity per node", "#Time to live", "#Entries", "#Size", "#Hit rate", "#Evictions"],
     cells,
-    nothing: ["No caches. ", h("code", "kvctl cache create"), " makes one."],
+    none: ["No caches. ", command("kvctl cache create pages"), " makes one."],
   });
   const fields = h(
     "div.fields",
@@ -27,17 +29,17 @@ export function caches(page) {
 
 async function cells(cache, name, signal) {
   // The definition is worth showing even if a shard cannot give its statistics.
-  const counts = await get(`v1/caches/${segment(name)}`, {}, signal).catch(() => (signal.throwIfAborted(), {}));
-  const reads = counts.hits + counts.misses;
-  const hitRate = reads ? `${count((100 * counts.hits) / reads)} %` : "–";
+  const counts = await get(`v1/caches/${segment(name)}`, {}, signal).catch(() => signal.throwIfAborted());
   const definition = [cache.error ?? cache.policy, cache.capacity, cache.ttl].map(brief);
+  if (!counts) return [...definition, badge("warning", "no answer"), "–", "–", "–"];
+  const hitRate = percent(counts.hits, counts.hits + counts.misses);
   return [...definition, count(counts.entries), size(counts.bytes), hitRate, count(counts.evictions)];
 }
 
 async function lookUp({ cache, key }) {
   const body = { ops: [{ op: "get", key_b64: btoa(unescaped(key)) }] };
   const { results } = await request("POST", `v1/caches/${segment(fromText(cache))}`, { body }).catch((error) => {
-    throw error.status === 404 ? new Error("There is no such cache: kvctl cache create makes one.") : error;
+    throw error.status === 404 ? new Error("There is no such cache.") : error;
   });
   const [result] = results;
   if (result.status === 404) return h("p", badge("quiet", "Miss"));

@@ -1,18 +1,25 @@
 // The page "Experiments": flags and experiments, and a form that evaluates them for a user.
 
 import { exchange, parse, request, segment } from "./api.js";
-import { documentTable } from "./documents.js";
+import { command } from "./commands.js";
+import { documentPage, documentTable } from "./documents.js";
 import { h } from "./dom.js";
 import { isLimited } from "./grants.js";
-import { withBoolean } from "./json.js";
+import { jsonError, withBoolean } from "./json.js";
 import * as parts from "./parts.js";
 
 const { badge, brief, card, form, heading, input, list, muted, table } = parts;
 
 export function experiments(page) {
-  const listing = documentTable(page, {
+  if (page.query.name) return documentPage(page, "v1/experiments", "Experiment");
+  const onSwitched = () => {
+    refresh();
+    // The evaluation on show is out of date.
+    if (trial.querySelector("table")) trial.requestSubmit();
+  };
+  const { listing, refresh } = documentTable(page, {
     path: "v1/experiments",
-    keyPrefix: "_experiments/",
+    noun: "flag or experiment",
     columns: ["State", "Variants and weights", "Traffic", "Target", "Forced", ...(isLimited() ? [] : ["#Action"])],
     cells: (each, name) => [
       each.error ? brief(each.error) : each.enabled === false ? badge("quiet", "off") : badge("good", "on"),
@@ -20,9 +27,9 @@ export function experiments(page) {
       trafficOf(each),
       each.target && Object.keys(each.target).length ? list(each.target) : muted("everyone"),
       each.force ? list(each.force) : brief(null),
-      ...(isLimited() ? [] : [!each.error && switchButton(page, name, each.enabled === false)]),
+      ...(isLimited() ? [] : [!each.error && switchButton(name, each.enabled === false, onSwitched)]),
     ],
-    nothing: ["No flags or experiments. ", h("code", "kvctl experiment apply"), " stores them."],
+    none: ["No flags or experiments. ", command("kvctl experiment apply flags.yaml"), " stores those of a file."],
   });
   const fields = h(
     "div.fields",
@@ -30,7 +37,8 @@ export function experiments(page) {
     input("Attributes as JSON", { name: "attributes", placeholder: '{"country": "de"}' }),
   );
   const actions = h("div.actions.start", h("button.primary", "Evaluate"));
-  return [heading("Experiments"), listing, card("Try an evaluation", form("stack", [fields, actions], evaluate))];
+  const trial = form("stack", [fields, actions], evaluate);
+  return [heading("Experiments"), listing, card("Try an evaluation", trial)];
 }
 
 function trafficOf({ traffic, target }) {
@@ -41,7 +49,7 @@ function trafficOf({ traffic, target }) {
   return list(own.map((share, index) => `rule ${index + 1}: ${shown(share ?? traffic)}`));
 }
 
-function switchButton(page, name, isOff) {
+function switchButton(name, isOff, onSwitched) {
   const verb = isOff ? "Switch on" : "Switch off";
   const effect = isOff ? "Users get the variants that they had before." : "This holds for all users, also forced ones.";
   // Only this one field changes, and only if nobody has written the document since it was read.
@@ -54,7 +62,7 @@ function switchButton(page, name, isOff) {
         throw error.status === 412 ? new Error("Not switched: it was changed just now. Try again.") : error;
       });
     }
-    parts.go(page.name, page.query);
+    onSwitched();
   };
   const ask = () => parts.confirm(verb, [`${verb} `, parts.name(name), `? ${effect}`], verb, change);
   return parts.button(verb, ask, "link");
@@ -65,9 +73,10 @@ function variantsOf(variants) {
 }
 
 async function evaluate({ user, attributes }) {
-  const context = parse(attributes || "{}");
+  const json = attributes.trim() || "{}";
+  const context = jsonError(json) ? null : parse(json);
   if (context === null || typeof context !== "object" || Array.isArray(context)) {
-    throw new Error('The attributes must be an object, like {"country": "de"}.');
+    throw new Error('The attributes must be a JSON object, with double quotes, like {"country": "de"}.');
   }
   if (user) context.targetingKey = user;
   const { flags } = await request("POST", "ofrep/v1/evaluate/flags", { body: { context } });

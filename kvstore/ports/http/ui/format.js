@@ -8,6 +8,14 @@ export const milliseconds = known((ms) => `${rounded(ms)} ms`);
 export const plural = (number, noun) => `${count(number)} ${number === 1 ? noun : `${noun.replace(/ry$/, "rie")}s`}`;
 export const clock = (date) => date.toLocaleTimeString("en-GB");
 
+/** Only all is 100 %, and only none is 0 %. */
+export function percent(part, whole) {
+  if (!whole) return "–";
+  const tenths = Math.round((1000 * part) / whole);
+  if (tenths === 1000 && part < whole) return "> 99.9 %";
+  return tenths === 0 && part > 0 ? "< 0.1 %" : `${tenths / 10} %`;
+}
+
 export const size = known((bytes) => {
   const power = Math.min(4, Math.floor(Math.log2(Math.max(1, bytes)) / 10));
   return `${rounded(bytes / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;

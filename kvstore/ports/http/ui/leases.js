@@ -2,8 +2,11 @@
 
 import { get, request, segment } from "./api.js";
 import { field, fromText } from "./bytes.js";
+import { command } from "./commands.js";
 import { h, patch } from "./dom.js";
 import { duration } from "./format.js";
+import { isLimited, mayChange } from "./grants.js";
+import { whyEmpty } from "./lists.js";
 import { poll } from "./live.js";
 import * as parts from "./parts.js";
 
@@ -24,7 +27,8 @@ export function leases(page) {
       duration(each.ttl_ms),
       remaining(each),
     ]);
-    const nothing = ["No leases. ", h("code", "kvctl lease grant"), " makes one."];
+    const none = ["No leases. ", command("kvctl lease grant 1m"), " makes one."];
+    const nothing = whyEmpty(page, found.next, "lease", none);
     patch(
       listing,
       table(["Lease", "Owner", "#Time to live", "#Remaining"], rows, nothing),
@@ -41,20 +45,21 @@ export function leases(page) {
 export function lease(page) {
   const { id = "" } = page.query;
   const path = `v1/leases/${segment(id)}`;
-  const content = h("div.split");
+  const [content, action] = [h("div.split"), h("div")];
   poll(page, EVERY_MS, async (signal) => {
     const found = await get(path, { limit: ROWS_MAX }, signal).catch((error) => {
-      if (error.status === 404) patch(content);
+      if ([403, 404].includes(error.status)) [content, action].forEach((each) => patch(each));
       throw error;
     });
-    const rows = found.keys.map((each) => [
-      parts.keyLink(typeof each === "string" ? fromText(each) : field(each, "key")),
-    ]);
+    const keys = found.keys.map((each) => (typeof each === "string" ? fromText(each) : field(each, "key")));
+    const rows = keys.map((key) => [parts.keyLink(key)]);
+    // Only its owner or an administrator can read a lease. Revoking it also needs the right to delete its keys.
+    patch(action, (!isLimited() || keys.every(mayChange)) && parts.button("Revoke", revoke));
     patch(
       content,
       card(
         "Keys",
-        table(["Key"], rows, "No key is attached."),
+        table(["Key"], rows, isLimited() ? "No key that you may read is attached." : "No key is attached."),
         found.more && h("p.muted", `These are the first ${ROWS_MAX}.`),
       ),
       card("Details", parts.facts({ "Time to live": duration(found.ttl_ms), Remaining: remaining(found) })),
@@ -62,8 +67,14 @@ export function lease(page) {
   });
   const revoke = () =>
     parts.confirm("Revoke lease", ["Revoke ", parts.name(id), " and delete all its keys?"], "Revoke", async () => {
-      await request("DELETE", path);
-      parts.go("leases");
+      try {
+        await request("DELETE", path);
+      } catch (error) {
+        if (error.status === 404) return "The lease was already gone.";
+        throw error;
+      }
+      // Few tokens may list the leases.
+      parts.go(isLimited() ? "keys" : "leases");
     });
-  return [heading(["Lease ", parts.unfolding(id)], parts.button("Revoke", revoke)), content];
+  return [heading(["Lease ", parts.unfolding(id)], action), content];
 }

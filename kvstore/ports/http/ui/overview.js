@@ -60,10 +60,12 @@ export function overview(page) {
   return [heading("Overview"), top, rest];
 }
 
-function health({ cluster, shards }, warningCount) {
+function health({ cluster, nodes, shards }, warningCount) {
   const [tone, word] = HEALTH[cluster.health];
   const leaderless = cluster.shards_without_leader.length;
   const keyCount = shards.slice(0, -1).reduce((sum, shard) => sum + shard.keys, 0);
+  const down = nodes.flatMap((node) => node.cores ?? node).filter((node) => !node.up);
+  const behind = (cluster.behind ?? []).filter((each) => !down.some((node) => node.id === each.node));
   const parts = [
     `${cluster.nodes - cluster.nodes_down.length} of ${plural(cluster.nodes, "node")} up`,
     leaderless
@@ -71,7 +73,7 @@ function health({ cluster, shards }, warningCount) {
       : plural(cluster.shards, "shard"),
     `replication ${cluster.replication}`,
     !leaderless && plural(keyCount, "key"),
-    ...(cluster.behind ?? []).map(
+    ...behind.map(
       (each) => `${each.node} lacks ${size(each.bytes)}, and is ${each.gaining ? "" : "not "}catching up`,
     ),
   ];

@@ -1,69 +1,75 @@
-// The page "Rate limits": the policies, and a form that tries a check.
+// The page "Rate limits": the policies, whom they reject, and a form that tries a check.
 
-import { request } from "./api.js";
-import { documentTable } from "./documents.js";
-import { h } from "./dom.js";
-import { count, duration } from "./format.js";
-import { badge, brief, card, form, heading, input, list, muted, table, written } from "./parts.js";
+import { get } from "./api.js";
+import { fromText } from "./bytes.js";
+import { checkForm } from "./checks.js";
+import { command } from "./commands.js";
+import { documentPage, documentTable } from "./documents.js";
+import { h, patch } from "./dom.js";
+import { count } from "./format.js";
+import { isLimited } from "./grants.js";
+import { unanswered } from "./lists.js";
+import { poll } from "./live.js";
+import { address, badge, brief, card, empty, heading, list, muted, name, table, unfolding } from "./parts.js";
+import { ID_CHARACTERS } from "./tokens.js";
+
+const PATH = "v1/limits/policies";
+const EVERY_MS = 5000;
 
 export function policies(page) {
-  const listing = documentTable(page, {
-    path: "v1/limits/policies",
-    keyPrefix: "_limits/",
-    columns: ["Limit", "Counted by", "Endpoints", "Algorithm", "Other rates"],
+  if (page.query.name) return documentPage(page, PATH, "Policy");
+  const { listing } = documentTable(page, {
+    path: PATH,
+    noun: "policy",
+    columns: ["Mode", "Limit", "Counted by", "Endpoints", "Algorithm", "Other rates"],
     cells: (policy) => [
-      [
-        brief(policy.error ?? `${policy.rate ?? "no limit"} / ${policy.period}`),
-        " ",
-        policy.shadow && badge("quiet", "shadow"),
-      ],
+      policy.error ? badge("bad", "unreadable") : policy.shadow ? badge("quiet", "shadow") : badge("good", "enforced"),
+      brief(policy.error ?? `${policy.rate ?? "no limit"} / ${policy.period}`),
       list(policy.by ?? []),
       policy.endpoints?.length ? list(policy.endpoints) : muted("all"),
-      brief(policy.algorithm),
+      [brief(policy.algorithm), /bucket/.test(policy.algorithm) && burstOf(policy)],
       list(Object.entries(policy.rates ?? {}).map(([who, rate]) => `${who} → ${rate ?? "none"}`)),
     ],
-    nothing: ["No policies. ", h("code", "kvctl limit apply"), " stores them."],
+    none: ["No policies. ", command("kvctl limit apply limits.yaml"), " stores those of a file."],
   });
-  const fields = h(
-    "div.fields",
-    input("User", { name: "user" }),
-    input("API key", { name: "key" }),
-    input("IP address", { name: "ip" }),
-    input("Endpoint", { name: "endpoint", placeholder: "POST /api/orders" }),
-    input("Tier", { name: "tier" }),
-    input("Cost", { name: "cost", type: "number", min: "1", placeholder: "1" }),
-  );
-  const actions = h(
-    "div.actions.start",
-    h("button.primary", "Try"),
-    h("button", { name: "charge" }, "Check and charge"),
-    muted("Trying uses no quota."),
-  );
-  return [heading("Rate limits"), listing, card("Try a check", form("stack", [fields, actions], check))];
+  return [heading("Rate limits"), listing, rejections(page), card("Try a check", checkForm(page.query.key))];
 }
 
-async function check(fields, submitter) {
-  const body = Object.fromEntries(Object.entries(fields).filter(([, text]) => text));
-  if (body.cost) body.cost = Number(body.cost);
-  const post = (route) => request("POST", `v1/limits/${route}`, { body });
-  const verdict = await (submitter?.name === "charge" ? written(() => post("check")) : post("peek"));
-  const rows = verdict.limits.map((each) => [
-    brief(each.policy),
-    count(each.remaining),
-    count(each.limit),
-    duration(each.reset_ms),
-  ]);
-  const wait = verdict.allowed ? verdict.delay_ms : verdict.retry_after_ms;
-  const shadows = (verdict.shadow ?? []).map(
-    (each) => ` The shadow policy ${each.policy} would ${each.allowed ? "allow" : "reject"} it.`,
-  );
+const burstOf = ({ burst, rate }) => (burst ?? rate) > 0 && [", burst ", brief(burst ?? rate)];
+
+function rejections(page) {
+  const content = h("div.stack");
+  // The error above the page is that of the policies, which need a majority. These counts do not.
+  const report = (error) => error && patch(content, empty(`The counts cannot be read: ${error.message}.`));
+  if (isLimited()) patch(content, empty("Only administrators see whom the policies reject."));
+  else {
+    poll({ ...page, report }, EVERY_MS, async (signal) => {
+      const { rejections: rows, missing } = await get("v1/activity", {}, signal);
+      if (!rows) return patch(content, empty("The nodes count rejections from feature level 9 on."));
+      const help = "A shadow policy counts what it would reject. Rejections that a client repeats itself are left out.";
+      patch(
+        content,
+        unanswered(missing),
+        table(["Policy", "#Rejected", "Most often"], rows.map(rejectionRow), "No check was rejected."),
+        rows.length > 0 && h("p.muted", help),
+      );
+    });
+  }
+  return card("Rejected in the last 5 to 6 minutes", content);
+}
+
+function rejectionRow({ policy, count: total, subjects }) {
+  const part = (text) => {
+    // A gateway token's id is the beginning of its hash.
+    const hash = text.match(/^(?:key:)?(sha256:[\da-f]{64})$/)?.[1];
+    if (!hash) return unfolding(fromText(text));
+    return h("a", { href: address("policies", { key: hash }) }, name(`key:${hash.slice(7, 7 + ID_CHARACTERS)}…`));
+  };
+  const line = (each) => h("div", each.subject.map((text) => [part(text), " "]), muted(`× ${count(each.count)}`));
+  const others = subjects.reduce((left, each) => left - each.count, total);
   return [
-    h(
-      "p",
-      verdict.allowed ? badge("good", "Allowed") : badge("bad", "Rejected"),
-      wait > 0 && ` Wait ${duration(wait)}.`,
-      shadows,
-    ),
-    table(["Policy", "#Remaining", "#Limit", "#Resets in"], rows, "No policy matches this request."),
+    policy === null ? muted("gateway tokens, and limits given in checks") : unfolding(fromText(policy)),
+    count(total),
+    [subjects.map(line), others > 0 && h("div.muted", `not named × ${count(others)}`)],
   ];
 }

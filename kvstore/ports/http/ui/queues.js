@@ -1,87 +1,99 @@
-// The page "Queues": the work queues that have items. And the page of one queue's running, delayed or dead items.
+// The page "Queues": the work queues that have items, or the schedules of periodic jobs.
 
 import { get, request, segment } from "./api.js";
-import { field, fromText } from "./bytes.js";
+import { fromText } from "./bytes.js";
+import { command } from "./commands.js";
 import { h, patch } from "./dom.js";
 import { count, duration } from "./format.js";
+import { refreshed, whyEmpty } from "./lists.js";
 import { poll } from "./live.js";
 import * as parts from "./parts.js";
 
-const { address, badge, heading, pager, prefixForm, table } = parts;
+const { address, badge, brief, heading, muted, pager, prefixForm, table } = parts;
 const EVERY_MS = 5000;
-const VALUE_BYTES_MAX = 1000;
-const STATES = {
-  running: { title: "Running in ", label: "Running items", query: {} },
-  delayed: { title: "Delayed in ", label: "Delayed items", query: { delayed: "1" } },
-  dead: { title: "Dead letters of ", label: "Dead letters", query: { dead: "1" } },
-};
+/** Workers repeat a declaration at least every 10 s, so a slot that is overdue for longer has none. */
+const OVERDUE_MS = 10_000;
 
 export function queues(page) {
-  const { prefix = "", start } = page.query;
+  const { prefix, schedules } = page.query;
+  const tab = (text, value) =>
+    h(
+      "a",
+      { href: address("queues", { prefix, schedules: value }), "aria-current": !value === !schedules && "true" },
+      text,
+    );
+  return [
+    heading(schedules ? "Schedules" : "Queues", h("div.tabs", tab("Queues", ""), tab("Schedules", "1"))),
+    prefixForm(page),
+    schedules ? scheduleList(page) : queueList(page),
+  ];
+}
+
+function queueList(page) {
   const listing = h("section.card");
   poll(page, EVERY_MS, async (signal) => {
-    const found = await get("v1/queues", { prefix, cursor: start }, signal);
+    const found = await get("v1/queues", { prefix: page.query.prefix, cursor: page.query.start }, signal);
     const columns = ["Name", "#Waiting", "#Oldest", "#Held or delayed", "#Dead"];
-    const nothing = ["No queue has items. ", h("code", "kvctl queue put"), " adds one."];
-    patch(listing, table(columns, found.queues.map(rowOf), nothing), pager(page, found.next && fromText(found.next)));
+    const none = ["No queue has items. ", command("kvctl queue put mail hello"), " adds one."];
+    const nothing = whyEmpty(page, found.next, "queue with items", none);
+    const rows = found.queues.map(queueRow);
+    patch(listing, table(columns, rows, nothing), pager(page, found.next && fromText(found.next)));
   });
-  return [heading("Queues"), prefixForm(page), listing];
+  return listing;
 }
 
-function rowOf({ name, waiting, oldest_ms: oldest, held, dead }) {
-  const letters = { href: address("queue", { name: fromText(name), dead: "1" }) };
-  const deaths = dead ? h("a", letters, badge("bad", count(dead))) : count(dead);
-  const link = h("a", { href: address("queue", { name: fromText(name) }) }, parts.name(fromText(name)));
-  return [link, count(waiting), duration(waiting ? oldest : null), count(held), deaths];
+const link = (name, query, text = parts.name(fromText(name))) =>
+  h("a", { href: address("queue", { name: fromText(name), ...query }) }, text);
+
+function queueRow({ name, waiting, oldest_ms: oldest, held, dead }) {
+  return [
+    link(name, waiting ? { waiting: "1" } : held ? {} : { dead: "1" }),
+    count(waiting),
+    duration(waiting ? oldest : null),
+    count(held),
+    dead ? link(name, { dead: "1" }, badge("bad", count(dead))) : count(dead),
+  ];
 }
 
-export function queue(page) {
-  if (page.query.dead) return deadLetters(page);
-  const { name = "", delayed, start } = page.query;
-  const [path, state] = [`v1/queues/${segment(name)}`, delayed ? "delayed" : "running"];
-  const cancel = (id) =>
-    parts.confirm("Cancel job", `Delete item ${id}? A worker that runs it is not interrupted.`, "Delete", async () => {
-      const { cancelled } = await request("POST", `${path}/cancel`, { query: { id } });
-      if (!cancelled) throw new Error(`Item ${id} is no longer running or delayed.`);
-      parts.go(page.name, page.query);
-    });
+function scheduleList(page) {
   const listing = h("section.card");
-  poll(page, EVERY_MS, async (signal) => {
-    const found = await get(`${path}/${state}`, { cursor: start }, signal);
-    const rows = found.items.map((item) => [
-      `${item.id}`,
-      parts.unfolding(field(item, "value").slice(0, VALUE_BYTES_MAX)),
-      count(item.deliveries),
-      duration(delayed ? item.due_in_ms : item.age_ms),
-      parts.button("Cancel job", () => cancel(item.id)),
-    ]);
-    const columns = ["Id", "Value", "#Deliveries", delayed ? "#Due in" : "#Running for", "Action"];
-    const nothing = `No item${found.next || start ? " on this page" : ""} is ${state}.`;
-    patch(listing, table(columns, rows, nothing), pager(page, found.next));
+  const refresh = refreshed(page, EVERY_MS, async (signal) => {
+    const found = await get("v1/schedules", { prefix: page.query.prefix, cursor: page.query.start }, signal);
+    const rows = found.schedules.map((each) => scheduleRow(each, refresh));
+    const columns = ["Queue", "Schedule", "When", "Last slot", "Next slot", "#Action"];
+    const example = command("kvctl queue schedule mail digest hello --every 1h --once");
+    const nothing = whyEmpty(page, found.next, "queue with a schedule", ["No schedules. ", example, " makes one."]);
+    patch(listing, table(columns, rows, nothing), pager(page, found.next && fromText(found.next)));
   });
-  return [headingOf(name, state), listing];
+  return listing;
 }
 
-function deadLetters(page) {
-  const { name = "", start } = page.query;
-  const listing = h("section.card");
-  poll(page, EVERY_MS, async (signal) => {
-    const found = await get(`v1/queues/${segment(name)}/dead`, { cursor: start }, signal);
-    const rows = found.items.map((item) => [
-      `${item.id}`,
-      parts.unfolding(field(item, "value").slice(0, VALUE_BYTES_MAX)),
-      count(item.deliveries),
-      parts.unfolding(fromText(item.error)),
-    ]);
-    const columns = ["Id", "Value", "#Deliveries", "Last error"];
-    patch(listing, table(columns, rows, "No dead letters."), pager(page, found.next));
-  });
-  const help = h("p.muted", h("code", "kvctl queue retry NAME"), " puts them back into the queue.");
-  return [headingOf(name, "dead"), listing, help];
+function scheduleRow({ queue, name, every_ms: everyMs, cron, timezone, due_in_ms: dueMs, ...slots }, refresh) {
+  const remove = async () => {
+    const path = `v1/schedules/${segment(fromText(queue))}/${segment(name)}`;
+    const { removed } = await request("DELETE", path).finally(refresh);
+    return !removed && "The schedule was already gone.";
+  };
+  const effect = "? Its jobs stay. A worker that declares it brings it back when that worker restarts.";
+  const question = () => ["Remove ", parts.name(name), " of the queue ", parts.name(fromText(queue)), effect];
+  const due =
+    dueMs < -OVERDUE_MS
+      ? badge("bad", `overdue by ${duration(-dueMs)}`)
+      : muted(dueMs > 0 ? `in ${duration(dueMs)}` : "now");
+  return [
+    link(queue, { waiting: "1" }),
+    parts.unfolding(name),
+    cron ? [h("code", brief(cron)), " ", muted(timezone)] : `every ${exactly(everyMs)}`,
+    slots.last_slot ? h("code", slots.last_slot) : muted("none yet"),
+    [h("code", slots.next_slot), " ", due],
+    parts.button("Remove", () => parts.confirm("Remove schedule", question(), "Remove", remove), "link"),
+  ];
 }
 
-function headingOf(name, state) {
-  const others = Object.entries(STATES).filter(([each]) => each !== state);
-  const links = others.map(([, { label, query }]) => h("a.button", { href: address("queue", { name, ...query }) }, label));
-  return heading([STATES[state].title, parts.unfolding(name)], ...links);
+/** `duration` would round an interval like 3601 s. */
+function exactly(ms) {
+  const [unit, unitMs] = Object.entries({ d: 86_400_000, h: 3_600_000, min: 60_000, s: 1000 }).find(
+    ([, each]) => ms % each === 0,
+  );
+  return `${count(ms / unitMs)} ${unit}`;
 }

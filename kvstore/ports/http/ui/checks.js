@@ -1,0 +1,134 @@
+// The form that tries a check of the rate limits, as a program or the gateway would send it.
+
+import { get, operate, parse, request } from "./api.js";
+import { escaped } from "./bytes.js";
+import { h } from "./dom.js";
+import { count, duration } from "./format.js";
+import { isLimited, scopesOf } from "./grants.js";
+import { badge, brief, form, input, list, muted, name, table, written } from "./parts.js";
+import { ID_CHARACTERS, RECORDS } from "./tokens.js";
+
+/** Each pattern costs a request. */
+const PATTERNS_MAX = 25;
+/** Above this rate, the gateway counts a token's requests with a sliding counter. */
+const LOG_RATE_MAX = 10_000;
+
+const post = (route, body) => request("POST", `v1/limits/${route}`, { body });
+
+export function checkForm(key = "") {
+  const fields = h(
+    "div.fields",
+    input("User", { name: "user" }),
+    input("API key", { name: "key", value: escaped(key), placeholder: "or a token's id" }),
+    input("IP address", { name: "ip" }),
+    input("Endpoint", { name: "endpoint", placeholder: "POST /api/orders" }),
+    input("Tier", { name: "tier" }),
+    input("Cost", { name: "cost", type: "number", min: "1", placeholder: "1" }),
+  );
+  const actions = h(
+    "div.actions.start",
+    h("button.primary", "Try"),
+    h("button", { name: "charge" }, "Check and charge"),
+    muted("Trying uses no quota."),
+  );
+  const element = form("stack", [fields, actions], check);
+  // A link has brought the user here to try this key.
+  if (key) requestAnimationFrame(() => element.querySelector("button").focus());
+  return element;
+}
+
+async function check(fields, submitter) {
+  const given = Object.fromEntries(Object.entries(fields).filter(([, text]) => text));
+  if (given.cost) given.cost = Number(given.cost);
+  const mayReadTokens = !isLimited() || scopesOf("gateway").length > 0;
+  const token = given.key && mayReadTokens && (await tokenOf(given.key));
+  if (token && Date.parse(token.expires_at) <= Date.now()) {
+    return h("p", badge("bad", "Rejected"), " The gateway token ", name(token.id), " has expired.");
+  }
+  const body = token ? asGateway(given, token) : given;
+  // These come first, so that their failure cannot hide the verdict of a charge.
+  const patterns = body.endpoint ? { tried: [] } : await tryPatterns(body);
+  const verdict = await (submitter?.name === "charge" ? written(() => post("check", body)) : post("peek", body));
+  const rows = verdict.limits.map((each) => [brief(each.policy), ...numbersOf(each)]);
+  const nothing = `No policy ${patterns.tried.length ? "for all endpoints " : ""}applies to this request.`;
+  const routes = token && list(token.allowed_routes);
+  const unread = "Your token lacks the grant gateway. If this key is a gateway token, its own limit is left out.";
+  return [
+    summary(verdict, patterns.tried),
+    given.key && !mayReadTokens && h("p.notice.warning", unread),
+    token && h("div.actions.start", muted("As the gateway token ", name(token.id), ". Its routes are not checked here:"), routes),
+    table(["Policy", "#Remaining", "#Limit", "#Resets in"], rows, nothing),
+    patternTable(patterns),
+  ];
+}
+
+/** Finds the record of a gateway token by its secret, its hash or its id. Null if there is none. */
+async function tokenOf(key) {
+  // Browsers offer SHA-256 only over TLS, so the node hashes the key.
+  const hash = (await post("peek", { key })).key.replace("sha256:", "");
+  let item = await operate("get", RECORDS + hash);
+  if (!item && key.length === ID_CHARACTERS && /^[\da-f]+$/.test(key)) {
+    [item] = (await get("v1/kv", { prefix: RECORDS + key, limit: 1 })).items;
+  }
+  if (!item) return null;
+  try {
+    const record = parse(item.value);
+    return { ...record, id: record.api_key.slice(7, 7 + ID_CHARACTERS) };
+  } catch {
+    throw new Error("The record of this gateway token is malformed, so gateways reject it.");
+  }
+}
+
+function asGateway(given, { id, api_key: key, tier, rate_limit: rate, period }) {
+  const algorithm = rate > LOG_RATE_MAX ? "sliding-counter" : "sliding-log";
+  const limits = rate ? [{ name: "token", subject: key, rate, period: period ?? "minute", algorithm }] : [];
+  return { user: id, tier, ...given, key, limits };
+}
+
+/** Tries the endpoints of the policies that count this caller. A pattern covers itself, so it serves as one. */
+async function tryPatterns(body) {
+  const { policies } = await get("v1/limits/policies");
+  const counts = ({ by }) => [by].flat().every((each) => ["all", "endpoint"].includes(each) || each in body);
+  const pairs = Object.entries(policies).flatMap(([policy, document]) =>
+    (document?.endpoints && counts(document) ? [document.endpoints].flat() : []).map((each) => [policy, each]),
+  );
+  const attempt = async ([policy, endpoint]) => {
+    const verdict = await post("peek", { ...body, endpoint });
+    const own = [...verdict.limits, ...(verdict.shadow ?? [])].find((each) => each.policy === policy);
+    return own && { ...own, endpoint, isAllowed: verdict.allowed };
+  };
+  const tried = await Promise.all(pairs.slice(0, PATTERNS_MAX).map(attempt));
+  return { tried: tried.filter(Boolean), untried: pairs.length - tried.length };
+}
+
+function summary(verdict, tried) {
+  const wait = verdict.allowed ? verdict.delay_ms : verdict.retry_after_ms;
+  const shadows = (verdict.shadow ?? []).map(
+    (each) => ` The shadow policy ${each.policy} would ${each.allowed ? "allow" : "reject"} it.`,
+  );
+  const allowed = tried.every((each) => each.isAllowed)
+    ? badge("good", "Allowed")
+    : badge("warning", "Rejected on some endpoints");
+  return h(
+    "p",
+    verdict.allowed ? allowed : [badge("bad", "Rejected"), " by ", brief(verdict.policy), "."],
+    wait > 0 && ` Wait ${duration(wait)}.`,
+    shadows,
+  );
+}
+
+const numbersOf = (limit) => [count(limit.remaining), count(limit.limit), duration(limit.reset_ms)];
+
+function patternTable({ tried, untried }) {
+  // Only the verdict of a shadow policy has `allowed`.
+  const verdictOf = ({ isAllowed, allowed = true }) =>
+    isAllowed ? (allowed ? badge("good", "allowed") : badge("quiet", "would be rejected")) : badge("bad", "rejected");
+  const rows = tried.map((each) => [brief(each.policy), brief(each.endpoint), verdictOf(each), ...numbersOf(each)]);
+  return [
+    rows.length > 0 && [
+      h("p.muted", "These apply only to some endpoints. They were tried, and not charged."),
+      table(["Policy", "Endpoint", "Verdict", "#Remaining", "#Limit", "#Resets in"], rows),
+    ],
+    untried > 0 && h("p.notice.warning", `Only the first ${PATTERNS_MAX} patterns were tried. Give an endpoint.`),
+  ];
+}

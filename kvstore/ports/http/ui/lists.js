@@ -1,0 +1,53 @@
+// What the lists of queues, locks, leases, tokens and documents share.
+
+import { h } from "./dom.js";
+import { size } from "./format.js";
+import { poll } from "./live.js";
+import { button, closer, dialog, name } from "./parts.js";
+import { viewer } from "./value.js";
+
+const EXCERPT_BYTES_MAX = 200;
+
+/** Like `poll`. Returns a function that loads at once, and leaves the page's forms and scroll position alone. */
+export function refreshed(page, everyMs, load) {
+  let round;
+  const refresh = () => {
+    round?.abort();
+    round = new AbortController();
+    if (!page.signal.aborted) poll({ ...page, signal: AbortSignal.any([page.signal, round.signal]) }, everyMs, load);
+  };
+  refresh();
+  return refresh;
+}
+
+/** Says why a page of a list is empty. `none` is shown only if neither a prefix nor paging is the reason. */
+export function whyEmpty(page, next, noun, none) {
+  const { prefix, start } = page.query;
+  if (next) return `No ${noun} is on this page. The next may have some.`;
+  if (start) return `No further ${noun} follows the earlier pages.`;
+  return prefix ? [`No ${noun} begins with `, name(prefix), "."] : none;
+}
+
+/** Names the nodes that a report lacks. */
+export function unanswered(nodes) {
+  const text = `Not included, because they did not answer: ${nodes.join(", ")}.`;
+  return h("div", nodes.length > 0 && h("p.notice.warning", text));
+}
+
+/** A value in a cell. Of a long one it has the beginning, and a button that shows all of it under `title`. */
+export function excerpt(bytes, title) {
+  if (bytes.length <= EXCERPT_BYTES_MAX) return name(bytes, Infinity);
+  // The cut may split a character.
+  const beginning = bytes.slice(0, EXCERPT_BYTES_MAX).replace(/[\xc2-\xf4][\x80-\xbf]{0,2}$/, "");
+  const open = () => {
+    const { element, show } = viewer();
+    show(bytes);
+    inspect(title, element);
+  };
+  return [name(beginning, Infinity), "… ", button(`Show all ${size(bytes.length)}`, open, "link")];
+}
+
+/** Opens a dialog that only shows something. */
+export function inspect(title, content) {
+  dialog(title, h("div.stack.inspection", content, h("div.actions", closer("Close", { autofocus: true }))));
+}

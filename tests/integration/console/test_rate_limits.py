@@ -1,0 +1,84 @@
+"""The console's pages of rate limits and of the gateway's tokens."""
+
+from __future__ import annotations
+
+import pytest
+from playwright.sync_api import expect
+
+from kvstore.gateway.tokens import hash_of
+from tests.support.console import CHROMIUM, MARKUP, press, row_with
+from tests.support.gateway_process import gateway, service, to
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not CHROMIUM, reason="needs chromium")]
+
+
+def store_token(api, secret, **terms):
+    digest = hash_of(secret)
+    record = {"api_key": f"sha256:{digest}", "rate_limit": None, "period": None, "expires_at": None}
+    api("PUT", f"/v1/kv/_gateway/tokens/{digest}", record | {"allowed_routes": ["/*"]} | terms)
+    return digest
+
+
+def test_a_token_that_a_gateway_has_exhausted_is_rejected_by_its_secret_and_its_id(
+    page, api, cluster, tmp_path
+):
+    secret = "an-exhausted-secret"
+    digest = store_token(api, secret, rate_limit=2, period="hour", tier="gold")
+    outcome = page.get_by_role("status")
+    page.goto("#/policies")
+    page.get_by_label("API key").fill(secret)
+    press(page, "Try")
+    expect(outcome).to_contain_text("Allowed")
+    with service("shop") as behind:
+        config = f"store: ['{cluster.client['n2']}']\n" + to(behind.url).replace("auth: none", "auth: token")
+        with gateway(tmp_path, config) as running:
+            statuses = [running.ask("/x", Authorization=f"Bearer {secret}")[0] for _ in range(3)]
+    assert statuses == [200, 200, 429]
+    press(page, "Try")
+    expect(outcome).to_contain_text("Rejected by token")
+    page.goto("#/tokens")
+    expect(row_with(page, digest[:16])).to_contain_text("2 / hourgold")
+    row_with(page, digest[:16]).get_by_role("link", name="Try").click()
+    press(page, "Try")
+    expect(outcome).to_contain_text("Rejected by token")
+    api("DELETE", f"/v1/kv/_gateway/tokens/{digest}")
+
+
+def test_a_token_brings_its_tier_and_an_expired_one_is_rejected(page, api):
+    policy = {"by": "key", "rate": "9/hour", "rates": {"tier:banned": 0}}
+    api("PUT", "/v1/limits/policies/by-tier", policy)
+    page.goto("#/policies")
+    for secret, terms, verdict in (
+        ("a-banned-secret", {"tier": "banned"}, "Rejected by by-tier"),
+        ("an-expired-secret", {"expires_at": "2001-01-01T00:00:00Z"}, "has expired"),
+    ):
+        digest = store_token(api, secret, **terms)
+        page.get_by_label("API key").fill(secret)
+        press(page, "Try")
+        expect(page.get_by_role("status")).to_contain_text(verdict)
+        api("DELETE", f"/v1/kv/_gateway/tokens/{digest}")
+    api("DELETE", "/v1/limits/policies/by-tier")
+
+
+def test_the_page_says_whom_a_policy_rejects_and_needs_no_endpoint_to_try_them(page, api):
+    policy = {"by": "user", "rate": "1/hour", "algorithm": "token-bucket", "burst": 2}
+    api("PUT", "/v1/limits/policies/exports", policy | {"endpoints": ["/export/{id}", "POST /dump/*"]})
+    for _ in range(5):
+        api("POST", "/v1/limits/check", {"user": MARKUP, "endpoint": "GET /export/7"})
+    page.goto("#/policies")
+    expect(row_with(page, "token-bucket, burst 2")).to_contain_text("exportsenforced")
+    rejected = page.get_by_role("region", name="Rejected in the last 5 to 6 minutes")
+    expect(row_with(rejected, "exports").get_by_role("cell")).to_have_text(
+        ["exports", "3", f"user:{MARKUP} × 3"]
+    )
+    outcome = page.get_by_role("status")
+    for user, summary, verdict in (
+        (MARKUP, "Rejected on some endpoints", "rejected0"),
+        ("idle", "Allowed", "allowed"),
+    ):
+        page.get_by_label("User").fill(user)
+        press(page, "Try")
+        expect(outcome).to_contain_text(summary)
+        for pattern in ("/export/", "POST /dump/*"):
+            expect(row_with(outcome, pattern)).to_contain_text(verdict)
+    api("DELETE", "/v1/limits/policies/exports")
