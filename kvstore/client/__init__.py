@@ -105,7 +105,17 @@ if TYPE_CHECKING:
     from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resynced
     from kvstore.client.live import AsyncLive, Live
     from kvstore.client.queues import HeldItem, QueueInfo, QueueItem
-    from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult, TouchResult
+    from kvstore.client.results import (
+        DeleteResult,
+        IncrResult,
+        Leader,
+        LeaseInfo,
+        LockHolder,
+        LockInfo,
+        LockWaiter,
+        PutResult,
+        TouchResult,
+    )
     from kvstore.client.schedules import Schedule
     from kvstore.client.transactions import Committed, Compare, when
     from kvstore.client.transactions import When as When
@@ -169,6 +179,9 @@ __all__ = [
     "Leader",
     "Lease",
     "LeaseInfo",
+    "LockHolder",
+    "LockInfo",
+    "LockWaiter",
     "LeaseNotFound",
     "Live",
     "Lock",
@@ -220,7 +233,17 @@ _LAZY = {
     "live": ("AsyncLive", "Live"),
     "queues": ("HeldItem", "QueueInfo", "QueueItem"),
     "schedules": ("Schedule",),
-    "results": ("DeleteResult", "IncrResult", "Leader", "LeaseInfo", "PutResult", "TouchResult"),
+    "results": (
+        "DeleteResult",
+        "IncrResult",
+        "Leader",
+        "LeaseInfo",
+        "LockHolder",
+        "LockInfo",
+        "LockWaiter",
+        "PutResult",
+        "TouchResult",
+    ),
     "transactions": ("Committed", "Compare", "When", "when"),
     "typed": ("AsyncTyped", "Typed"),
     "typed_json": ("InvalidValue",),

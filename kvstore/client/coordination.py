@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.client import arguments
 from kvstore.client.api_calls import JSON_BODY
-from kvstore.client.results import Leader, LeaseInfo
+from kvstore.client.results import Leader, LeaseInfo, LockHolder, LockInfo, LockWaiter
 from kvstore.client.transport import codec, probes, sites
 from kvstore.client.transport.codec import Garbled
 from kvstore.client.transport.exchange import CLIENT_CLOSED, Event, Reply, Sleep
@@ -48,6 +48,9 @@ if TYPE_CHECKING:
 RENEWALS_PER_TTL = 3
 """A claim is renewed after a third of its TTL, which leaves time to try again if a renewal fails."""
 RENEWAL_S_MIN = 0.02
+LOCK_RENEWAL_S_MAX = 10.0
+"""A lock is renewed this often however long its TTL, because only then does its holder learn that an
+administrator has freed it."""
 PATIENT_SHARE = 0.6
 """The part of its timeout that a renewal gives one node, which comes to a fifth of the TTL. After a failed
 renewal, time is short, and nodes are tried in quick turns."""
@@ -59,6 +62,8 @@ RELEASE_S_MAX = 2.0
 """The timeout for releasing a claim. After that, `HeldClaim.give_up` goes on in the background."""
 LATE_RELEASE_S = 60.0
 """The timeout of its later calls. Each call begins its backoff anew."""
+ALL_WAITERS = 1000
+"""As many as a lock's queue can have."""
 _MOVED = "the client has moved to another cluster"
 
 
@@ -250,6 +255,15 @@ class ClaimQueue(NamedTuple):
     def is_taken(self) -> ApiCall[bool]:
         return ApiCall(Kind.READ, "GET", self.path, _is_taken, key=self.key, absent=("key-not-found",))
 
+    def info(self) -> ApiCall[LockInfo | None]:
+        target = f"{self.path}?waiters={ALL_WAITERS}"
+        return ApiCall(Kind.READ, "GET", target, _lock_info, key=self.key, absent=("key-not-found",))
+
+    def free(self, fence: int) -> ApiCall[None]:
+        """Remove the holder that has this fence. Raises Conflict."""
+        target = f"{self.path}?fence={arguments.integer(fence, 'fence', 1)}"
+        return ApiCall(Kind.WRITE, "DELETE", target, lambda reply: None, key=self.key)
+
     def leader(self) -> ApiCall[Leader | None]:
         return ApiCall(Kind.READ, "GET", self.path, _leader, key=self.key, absent=("key-not-found",))
 
@@ -275,6 +289,30 @@ def _is_taken(reply: Reply) -> bool:
     if fields.get("holders"):
         return len(fields["holders"]) >= codec.integer(fields, "permits")
     return fields.get("fence") is not None
+
+
+def _lock_info(reply: Reply) -> LockInfo | None:
+    return None if reply.status == 404 else lock_info_of(codec.document(reply))
+
+
+def lock_info_of(fields: Any) -> LockInfo:
+    def seconds(member: Any, name: str) -> float | None:
+        return None if member.get(name) is None else codec.integer(member, name) / 1000
+
+    holders = tuple(
+        LockHolder(
+            codec.octets(each, "value"),
+            codec.integer(each, "fence"),
+            seconds(each, "held_ms"),
+            codec.integer(each, "ttl_ms") / 1000,
+        )
+        for each in fields.get("holders", [fields])
+    )
+    if (waiters := fields.get("waiters")) is not None:
+        waiters = tuple(
+            LockWaiter(codec.octets(each, "value"), seconds(each, "waited_ms")) for each in waiters
+        )
+    return LockInfo(holders, waiters)
 
 
 def _leader(reply: Reply) -> Leader | None:
@@ -505,7 +543,9 @@ class HeldClaim:
         """Release the claim. Another client may have reused the id of a lease that may have expired. So such
         a lease is revoked only by `late`, which must name its generation."""
         if safe := call if self._has_token or self._clock() < self._until else late:
-            yield from execute(core, safe, min(RELEASE_S_MAX, timeout_s), start)
+            was_there = yield from execute(core, safe, min(RELEASE_S_MAX, timeout_s), start)
+            if self._has_token and not was_there:
+                self.gone(self.why_lost or LockLost("it was freed before its release"))
 
     def give_up(
         self,
@@ -558,8 +598,9 @@ class HeldClaim:
     def keep(self, core: ClientCore) -> Plan[None]:
         """Renew periodically until the claim ends. `why_lost` then has the reason, or None if it was
         released."""
+        period_s = min(self.ttl_s / RENEWALS_PER_TTL, LOCK_RENEWAL_S_MAX if self._has_token else math.inf)
         while not self._is_over:
-            due_s = self._sent_at + self.ttl_s / RENEWALS_PER_TTL - self._clock()
+            due_s = self._sent_at + period_s - self._clock()
             if (
                 self._routes is not None
                 and core.sites.is_watchful
@@ -576,7 +617,7 @@ class HeldClaim:
                 try:
                     # Use a short timeout rather than all the remaining time. The new TTL counts from when
                     # this call began, so a long call would gain little.
-                    limit_s = min(left_s, max(RENEWAL_S_MIN, self.ttl_s / RENEWALS_PER_TTL))
+                    limit_s = min(left_s, max(RENEWAL_S_MIN, period_s))
                     attempt_s = PATIENT_SHARE * limit_s if self.failure is None else 0.0
                     yield from self.renew(core, limit_s, event, attempt_s)
                     break
@@ -590,7 +631,7 @@ class HeldClaim:
                     if not is_unwritable(self.failure):
                         self.failure = error.with_traceback(None)
                     # After any other error, a later renewal may still succeed in time.
-                    event = yield self._pause(self.ttl_s / 20)
+                    event = yield self._pause(period_s * RENEWALS_PER_TTL / 20)
 
     def _pause(self, seconds: float) -> Sleep:
         """No pause outlasts the claim, or its holder would learn of the loss late."""

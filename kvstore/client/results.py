@@ -22,6 +22,40 @@ class LeaseInfo:
     """The keys that are attached to it."""
 
 
+@dataclass(frozen=True, slots=True)
+class LockHolder:
+    """A holder of a lock or of a semaphore's permit, or the leader of an election."""
+
+    value: bytes
+    """Its name."""
+    fence: int
+    """What `Lock.free` takes."""
+    held_s: float | None
+    """The seconds for which it has held the lock; None if it has asked for it below feature level 9."""
+    remaining_s: float
+    """The seconds until the lock expires, unless it is renewed."""
+
+
+@dataclass(frozen=True, slots=True)
+class LockWaiter:
+    """A caller that waits for a lock."""
+
+    value: bytes
+    """Its name."""
+    waited_s: float | None
+    """The seconds for which it has waited; None if it has asked for the lock below feature level 9."""
+
+
+@dataclass(frozen=True, slots=True)
+class LockInfo:
+    """The state of a lock, a semaphore or an election in the store."""
+
+    holders: tuple[LockHolder, ...]
+    """Oldest first."""
+    waiters: tuple[LockWaiter, ...] | None
+    """In the order in which they will get the lock. None below feature level 9."""
+
+
 @arguments.not_a_plain_value("`value` or `text`")
 @dataclass(frozen=True, slots=True)
 class Leader:

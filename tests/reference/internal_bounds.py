@@ -59,7 +59,7 @@ client.blocking.driver: THREADS_MAX
 client.blocking.coordination: LEAVE_S_MAX
 client.blocking.http: CONNECT_S_MAX IDLE_CONNECTIONS_MAX IDLE_S_MAX RECEIVED_BYTES_MAX
 client.coalesce: HOLD_S_MAX OPS_MAX
-client.coordination: RENEWAL_S_MIN RELEASE_S_MAX
+client.coordination: RENEWAL_S_MIN RELEASE_S_MAX LOCK_RENEWAL_S_MAX
 client.transport.http1: HEAD_BYTES_MAX CHUNK_HEAD_BYTES_MAX
 client.transport.plan: BACKOFF_S_MIN BACKOFF_S_MAX ATTEMPT_S_MIN LAST_ATTEMPT_S_MIN SERVED_S_MAX CONTACT_S_MIN
 client.transport.plan: REFRESH_S_MAX WRONG_ROUTES_MAX RESTARTS_MAX

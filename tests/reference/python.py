@@ -39,7 +39,7 @@ GROUPS = {
     "Watches": (client, "Watch AsyncWatch Change Put Delete Expire Progress Resynced"),
     "Leases, locks and elections": (
         client,
-        "Lease AsyncLease LeaseInfo Lock AsyncLock Held AsyncHeld Leader",
+        "Lease AsyncLease LeaseInfo Lock AsyncLock Held AsyncHeld Leader LockInfo LockHolder LockWaiter",
     ),
     "Work queues": (client, "Queue AsyncQueue Job AsyncJob QueueInfo QueueItem HeldItem Schedule"),
     "Rate limiters": (apps, "Limiter BlockingLimiter AsyncLimiter Verdict"),

@@ -18,6 +18,7 @@ from kvstore.cli.command import Command, require_unix, warn_unused
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import DURATION, DURATION_OR_ZERO, Settings
 from kvstore.cli.keys.kv import key_of
+from kvstore.cli.keys.lock_holders import free_holder, show_holders
 from kvstore.cli.processes.child import TERMINATING, graceful_termination, run_while_held
 from kvstore.cli.waiting import INTERVAL_S, show_status
 from kvstore.client.coordination import ClaimQueue
@@ -43,6 +44,13 @@ _WAIT = click.option(
     callback=lambda _context, _option, seconds: math.inf if seconds is None else seconds,
     help="How long to wait in the queue; 0 tries once.  [default: no limit]",
 )
+_SHOW = click.option("--show", is_flag=True, help="Only print who holds NAME, since when, and who waits.")
+_FREE = click.option(
+    "--free",
+    type=click.IntRange(1),
+    metavar="FENCE",
+    help="Take NAME from the holder with this fence, which --show prints. For administrators.",
+)
 _GRACE = click.option(
     "--grace",
     type=DURATION_OR_ZERO,
@@ -62,7 +70,8 @@ _GRACE = click.option(
     help="A semaphore: N callers may hold it at once. All must give the same N.  [default 1]",
 )
 @click.option("--value", metavar="TEXT", help="The holder's name.  [default: HOST:PID]")
-@click.option("--show", is_flag=True, help="Print the holders of NAME instead of acquiring it.")
+@_SHOW
+@_FREE
 @_TTL
 @_WAIT
 @_GRACE
@@ -73,6 +82,7 @@ def lock(
     permits: int,
     value: str | None,
     show: bool,
+    free: int | None,
     ttl: float,
     wait: float,
     grace: float,
@@ -83,15 +93,16 @@ def lock(
     that of every earlier holder. The resource that the lock protects should reject a lower fence, because a
     paused program cannot know that it has lost its lock.
 
-    The lock is renewed every third of --ttl. If renewal fails for a whole TTL, or the lock is lost, CMD and
-    its child processes get SIGTERM, and SIGKILL after --grace. kvctl forwards signals to them, and releases
-    the lock when they have exited.
+    The lock is renewed every third of --ttl, and at least every 10 s. If renewal fails for a whole TTL, or
+    the lock is lost or freed, CMD and its child processes get SIGTERM, and SIGKILL after --grace. kvctl
+    forwards signals to them, and releases the lock when they have exited.
 
     Without CMD, kvctl prints the fence and holds the lock until it is interrupted. To list the locks that are
     held, run `kvctl ls _locks/`.
 
     \b
-    Exit codes: CMD's own; 4 if the lock was not acquired; 1 if it was lost; 3 if --show finds it free.
+    Exit codes: CMD's own; 4 if the lock was not acquired; 1 if it was lost; 3 if --show finds it free;
+    4 if no holder has the fence of --free.
 
     \b
     Examples:
@@ -101,11 +112,12 @@ def lock(
       kvctl lock exports --permits 3 -- echo "one of at most three"
       kvctl lock deploy --show || echo "it is free"
     """
-    if show:
-        if command:
-            raise click.UsageError("--show takes no CMD")
-        warn_unused("with --show", "permits", "value", "ttl", "wait", "grace")
-        _show_holders(settings, name)
+    if show or free:
+        option = "--show" if show else "--free"
+        if command or (show and free):
+            raise click.UsageError(f"{option} takes no {'CMD' if command else '--free'}")
+        warn_unused(f"with {option}", "permits", "value", "ttl", "wait", "grace")
+        _show_or_free(settings, ClaimQueue.lock(_as_utf8(name)), f"lock {name}", free)
         return
     if command:
         require_unix("kvctl lock with a command")
@@ -127,6 +139,8 @@ def lock(
 @value_argument(required=False)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[-- CMD...]")
 @click.option("--observe", is_flag=True, help="Print the leader of NAME, now and after every change.")
+@_SHOW
+@_FREE
 @_TTL
 @_WAIT
 @_GRACE
@@ -138,6 +152,8 @@ def elect(
     is_file: bool,
     command: tuple[str, ...],
     observe: bool,
+    show: bool,
+    free: int | None,
     ttl: float,
     wait: float,
     grace: float,
@@ -148,8 +164,8 @@ def elect(
     Without VALUE, print the current leader's value, or exit 3 if there is no leader. With --observe, print
     one line for every change of leader, and an empty line when there is none.
 
-    Fences, renewal, loss and signals work as described in `kvctl lock --help`. CMD gets KVCTL_FENCE,
-    KVCTL_ELECTION and KVCTL_VALUE.
+    Fences, renewal, loss, signals, --show and --free work as described in `kvctl lock --help`. CMD gets
+    KVCTL_FENCE, KVCTL_ELECTION and KVCTL_VALUE.
 
     \b
     Exit codes: CMD's own; 4 if not elected within --wait; 1 if leadership was lost; 3 if there is no leader.
@@ -161,6 +177,12 @@ def elect(
       kvctl elect scheduler || echo "nobody leads"
       kvctl elect scheduler --observe --timeout 2s -o jsonl
     """
+    if show or free:
+        if value is not None or observe or (show and free):
+            raise click.UsageError("give only one of VALUE, --observe, --show and --free")
+        warn_unused("without VALUE", "ttl", "wait", "grace")
+        _show_or_free(settings, ClaimQueue.election(_as_utf8(name)), f"leadership of {name}", free)
+        return
     if observe or value is None:
         if value is not None:
             raise click.UsageError("--observe takes no VALUE and no CMD")
@@ -179,6 +201,13 @@ def elect(
     raise Quiet(code)
 
 
+def _show_or_free(settings: Settings, queue: ClaimQueue, what: str, fence: int | None) -> None:
+    if fence is None:
+        show_holders(settings, queue, what)
+    else:
+        free_holder(settings, queue, what, fence)
+
+
 def _showing_queue(
     settings: Settings, client: Client, queue: ClaimQueue, name: str
 ) -> AbstractContextManager[None]:
@@ -186,7 +215,7 @@ def _showing_queue(
         try:
             found = client.fetch("GET", queue.path, timeout=INTERVAL_S)
             why = f"held with fence {found['fence']}, {found['waiting']} in the queue"
-            if holder := _holder_of(found):
+            if holder := output.printable(codec.octets(found, "value")):
                 why += f"; the holder is {holder}"
         except NotFound:
             why = "free"
@@ -195,28 +224,6 @@ def _showing_queue(
         return f"waiting for {queue.what} {name}: {why}"
 
     return show_status(status, is_quiet=settings.is_quiet)
-
-
-def _show_holders(settings: Settings, name: str) -> None:
-    with settings.client() as client:
-        try:
-            found = client.fetch("GET", ClaimQueue.lock(_as_utf8(name)).path)
-        except NotFound:
-            raise Failure(f"lock {name} is free", exit_codes.NOT_FOUND) from None
-    holders, form = found.get("holders", [found]), settings.form()
-    if form == "table":
-        rows = ([_holder_of(each), str(each["fence"]), f"{each['ttl_ms'] / 1000:.1f}s"] for each in holders)
-        output.table(["holder", "fence", "expires in"], rows)
-        settings.hint(f"{len(holders)} of {found.get('permits', 1)} held, {found['waiting']} in the queue")
-    elif form == "raw":
-        for each in holders:
-            output.bare(codec.octets(each, "value"), settings.output, is_line=True)
-    else:
-        settings.show(found)
-
-
-def _holder_of(fields: dict[str, Any]) -> str:
-    return output.printable(codec.octets(fields, "value"))
 
 
 def _hold(

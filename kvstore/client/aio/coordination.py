@@ -59,7 +59,7 @@ class Renewer(BaseRenewer[asyncio.Event]):
         was_held = self._end_claim()
         if not self._is_inherited:
             await asyncio.shield(self._start_release())
-        return was_held
+        return was_held and self._was_held_to_release()
 
     def _start_release(self) -> asyncio.Task[None]:
         """Start the release, unless it has already started, and return its task."""

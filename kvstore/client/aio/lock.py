@@ -20,6 +20,7 @@ from kvstore.errors import KvError, Locked, LockLost
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
+    from kvstore.client.results import LockInfo
 
 
 @with_spans(object, _acquire="lock.acquire")
@@ -53,6 +54,14 @@ class Lock(BaseLock[Held]):
         """Like `Lock.locked` of the blocking client."""
         return await self._driver.call(self._queue.is_taken(), timeout)
 
+    async def info(self, *, timeout: Duration | None = None) -> LockInfo | None:  # noqa: ASYNC109
+        """Like `Lock.info` of the blocking client."""
+        return await self._driver.call(self._queue.info(), timeout)
+
+    async def free(self, fence: int, *, timeout: Duration | None = None) -> None:  # noqa: ASYNC109
+        """Like `Lock.free` of the blocking client."""
+        await self._driver.call(self._queue.free(fence), timeout)
+
     def release(self) -> Coroutine[Any, Any, None]:
         """Like `Lock.release` of the blocking client."""
         return self._release_for(_task())
@@ -81,7 +90,7 @@ class Lock(BaseLock[Held]):
             async with AsyncExitStack() as stack:
                 for held in over:
                     stack.push_async_exit(held)
-        if loss is not None and error is None:
+        if (loss := loss or self._loss_among(over)) is not None and error is None:
             raise loss
 
     def __call__[F: Callable[..., Awaitable[Any]]](self, function: F) -> F:

@@ -109,6 +109,12 @@ class BaseRenewer[Flag: Settable](forks.PerProcess):
         self.owner = None
         return not is_lost
 
+    def _was_held_to_release(self) -> bool:
+        """Call this after the release, which may have found that the lock was freed."""
+        if is_lost := self._claim.is_lost:
+            self._report_loss()
+        return not is_lost
+
     def _on_fork(self) -> None:
         """In a forked child, mark the claim as lost: the parent keeps it and releases it. The child gets a
         new `lost` event, because the threads or tasks that wait on the old event do not run here."""
@@ -193,13 +199,15 @@ class BaseHeld[Flag: Settable]:
 
     @property
     def remaining(self) -> float:
-        """The seconds for which the lock is certain to be held, by this machine's clock."""
+        """The seconds for which the lock is certain to be held, by this machine's clock, unless an
+        administrator frees it."""
         return self._renewer.claim.remaining_s
 
     @property
     def is_held(self) -> bool:
         """Whether the lock is certainly held now. Unlike `lost`, this is also correct immediately after a
-        suspended process has resumed."""
+        suspended process has resumed. If an administrator frees the lock, it stays True until the next
+        renewal, which comes within 10 s."""
         return self._renewer.claim.remaining_s > 0
 
     def check(self) -> None:

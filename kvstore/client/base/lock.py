@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import sys
+from collections.abc import Iterable
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
@@ -107,8 +108,10 @@ class BaseLock[Held: BaseHeld[Any]]:
                 "give each wrapper of __enter__ and __exit__ a lock object of its own",
                 self,
             )
-        losses = (held._renewer.lost_error() for held in possible if held._renewer.claim.is_lost)
-        return over, next(losses, None)
+        return over, self._loss_among(possible)
+
+    def _loss_among(self, holds: Iterable[Held]) -> KvError | None:
+        return next((held._renewer.lost_error() for held in holds if held._renewer.claim.is_lost), None)
 
     def _supervisor(self) -> Supervisor:
         what = f"the campaign for the leadership of {self._name!r}"

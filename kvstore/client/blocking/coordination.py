@@ -92,7 +92,7 @@ class Renewer(BaseRenewer[threading.Event]):
         self.stop()
         if self._thread is not None:
             self._thread.join(LEAVE_S_MAX)
-        return was_held
+        return was_held and self._was_held_to_release()
 
     def _on_fork(self) -> None:
         self._thread = None

@@ -19,6 +19,7 @@ from kvstore.errors import KvError, Locked, LockLost
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
+    from kvstore.client.results import LockInfo
 
 
 @with_spans(object, _acquire="lock.acquire")
@@ -79,6 +80,19 @@ class Lock(BaseLock[Held]):
         """Ask the cluster whether any client holds the lock, or all permits of the semaphore are taken."""
         return self._driver.call(self._queue.is_taken(), timeout)
 
+    def info(self, *, timeout: Duration | None = None) -> LockInfo | None:
+        """Ask the cluster who holds the lock, since when, and who waits. Returns None if the lock is free."""
+        return self._driver.call(self._queue.info(), timeout)
+
+    def free(self, fence: int, *, timeout: Duration | None = None) -> None:
+        """Take the lock from the holder with this fence, which `info` shows. The next waiter gets it. This
+        needs the grant `admin`, and feature level 9.
+
+        Raises:
+            Conflict: no holder has this fence now, and nothing was freed.
+        """
+        self._driver.call(self._queue.free(fence), timeout)
+
     def __enter__(self) -> Held:
         held = self._acquire(self._options)
         try:
@@ -101,7 +115,7 @@ class Lock(BaseLock[Held]):
         except BaseException:
             self._abandon(self._blocks.ended_by(calling_frame()) if over is None else over)
             raise
-        if loss is not None and error is None:
+        if (loss := loss or self._loss_among(over)) is not None and error is None:
             raise loss
 
     def _abandon(self, holds: list[Held]) -> None:

@@ -146,6 +146,8 @@ ROWS = {
     "Lease.keep_alive": Row(lambda lease: lease.keep_alive(), True, True, LeaseNotFound),
     "Lease.revoke": Row(lambda lease: lease.revoke(), True, False, False),
     "Lock.acquire": Row(lambda lock: lock.acquire(blocking=False), True, False, CLOSED),
+    "Lock.info": Row(lambda lock: lock.info(), False, False, CLOSED),
+    "Lock.free": Row(lambda lock: lock.free(1), client.Conflict, client.Conflict, CLOSED),
     "Lock.locked": Row(lambda lock: lock.locked(), False, False, CLOSED),
     "Lock.release": Row(lambda lock: lock.release(), RuntimeError, RuntimeError, RuntimeError),
     "Held.check": Row(lambda held: held.check(), False, False, LockLost),

@@ -343,6 +343,38 @@ def test_the_holders_of_a_semaphore_are_shown_as_text(run: Run, cluster: LiveClu
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("command", "naming"), [("lock", ["--value"]), ("elect", [])])
+def test_a_holder_is_shown_and_freed_and_its_command_is_stopped(
+    run: Run, cluster: LiveCluster, command: str, naming: list[str]
+) -> None:
+    job = ("--ttl", "3s", "--", "sh", "-c", "echo $KVCTL_FENCE; exec sleep 600")
+    with start(cluster, command, "job", *naming, "ann", *job) as ann:
+        assert ann.stdout is not None
+        fence = ann.stdout.readline().strip().decode()
+        with start(cluster, command, "job", *naming, "bob\x1b", "--", "true") as bob:
+            try:
+                until(lambda: "WAITER" in run(command, "job", "--show").stdout)
+                _, holder, _, waiter = map(str.split, run(command, "job", "--show").stdout.splitlines())
+                assert (holder[:2], holder[-1], waiter[0]) == (["ann", fence], "ago)", "bob\\x1b")
+                assert run(command, "job", "--free", str(int(fence) + 1)).exit_code == 4
+                assert run(command, "job", "--free", fence, "--show").exit_code == 2
+                assert run(command, "job", "--free", fence).exit_code == 0
+                assert (bob.wait(120), ann.wait(120)) == (0, 1)
+            finally:
+                ann.kill(), bob.kill()
+        assert b"was lost: the command was stopped" in ann.communicate()[1]
+    assert run(command, "job", "--show").exit_code == 3
+
+
+@pytest.mark.slow
+def test_a_command_that_ends_unaware_of_its_freed_lock_fails(cluster: LiveCluster) -> None:
+    kvctl = f"{sys.executable} -m kvstore.cli --endpoints {cluster.endpoints[0]}"
+    job = f"{kvctl} lock job --free $KVCTL_FENCE"
+    with start(cluster, "lock", "job", "--ttl", "1h", "--", "sh", "-c", job) as holder:
+        assert (b"was lost" in holder.communicate()[1], holder.returncode) == (True, 1)
+
+
+@pytest.mark.slow
 def test_times_to_live_are_set_by_incr_and_changed_by_touch(run: Run) -> None:
     def ttl_ms(key: str) -> int | None:
         return json.loads(run("get", key, "-o", "json").stdout).get("ttl_ms")

@@ -2,8 +2,10 @@
 
 Several callers run the same use at once, on the objects of one `Program`. `own` is unique to a caller."""
 
+from contextlib import suppress
+
 from kvstore.apps import AsyncExperiments, AsyncLimiter, AsyncNearCache, AsyncSharedCache, Cache, Limiter
-from kvstore.client import AsyncClient, NotApplied, op, when
+from kvstore.client import AsyncClient, Conflict, NotApplied, op, when
 
 TIMEOUT_S = 120
 """Longer than the check waits, so that a call that needs its timeout counts as hanging."""
@@ -111,6 +113,9 @@ async def use_acquire(p, own):
     await p.lock.release()
     await (await p.lock.acquire()).release()
     await p.lock.locked()
+    await p.lock.info()
+    with suppress(Conflict):
+        await p.lock.free(1 << 60)
 
 
 async def use_semaphore(p, own):
