@@ -62,7 +62,7 @@ from kvstore.store.queues.queries import (
     Peek,
     WaitingItems,
 )
-from kvstore.store.quotas.queries import QuotaUse, Sizes
+from kvstore.store.quotas.queries import QuotaUse, RedisPosition, RedisSizes, Sizes
 from kvstore.store.redis.queries import AnswerPiece, CountRedisKeys, KeyPage
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.restore.queries import FindRestore, HasVisibleKeys
@@ -103,6 +103,10 @@ SENT = [
     (FindClaim(b"n", b"c"), ("claim", b"n", b"c")),
     (FindHolder(b"n"), ("holder", b"n")),
     (FindQueue(b"n", 5), ("lock_queue", b"n", 5)),
+    (
+        RedisSizes(3, b"p", b":", RedisPosition(b"k", b"g", ((b"m", b"m1"),))),
+        ("redis_sizes", 3, b"p", b":", (b"k", b"g", ((b"m", b"m1"),))),
+    ),
     (Counters([(b"g", b"s")], None), ("counters", [(b"g", b"s")], None)),
     (Counters([], IDENTITY), ("counters", [], msgspec.structs.astuple(IDENTITY))),
     (Front(b"q", 7, True), ("queue_front", b"q", 7, True)),

@@ -48,7 +48,7 @@ def _limit(context: click.Context, parameter: click.Parameter, text: str | None)
 @click.option("--prefix", metavar="P", help="Cover the keys with this prefix.")
 @click.option("--etcd", metavar="P", help="Cover etcd's keys with this prefix; '' is all of them.")
 @click.option("--redis", type=click.IntRange(0, 15), metavar="N", help="Cover this Redis database.")
-@click.option("--queue", metavar="NAME", help="Cover the items of this work queue.")
+@click.option("--queue", metavar="NAME", help="Cover the items and schedules of this work queue.")
 @click.option("--queue-prefix", metavar="P", help="Cover all queues whose names begin with P; '' is all.")
 @click.option(
     "--bytes", "max_bytes", callback=_limit, metavar="SIZE", help="The most bytes, like 64MiB, or none."
@@ -117,8 +117,9 @@ def rm(settings: Settings, name: str) -> None:
 @quota.command()
 @click.argument("prefix", default="")
 @click.option("--etcd", "is_etcd", is_flag=True, help="PREFIX is one of etcd's keys.")
-@click.option("--delimiter", default="/", show_default=True, help="What ends a group's prefix.")
-def usage(settings: Settings, prefix: str, is_etcd: bool, delimiter: str) -> None:
+@click.option("--redis", type=click.IntRange(0, 15), metavar="N", help="Look into this Redis database.")
+@click.option("--delimiter", help="What ends a group's prefix.  [default: /, or : with --redis]")
+def usage(settings: Settings, prefix: str, is_etcd: bool, redis: int | None, delimiter: str | None) -> None:
     """Show the largest prefixes one level below PREFIX, with or without quotas. This reads all their keys.
 
     On a terminal and in JSON, it also shows what takes each node's disk: live data, history and log.
@@ -128,13 +129,17 @@ def usage(settings: Settings, prefix: str, is_etcd: bool, delimiter: str) -> Non
       kvctl quota usage
       kvctl quota usage logs/
       kvctl quota usage --etcd /registry/
+      kvctl quota usage --redis 0
     """
+    if is_etcd and redis is not None:
+        raise click.UsageError("give either --etcd or --redis")
     scope = {"etcd" if is_etcd else "prefix": os.fsencode(prefix)}
-    target = codec.query("/v1/usage", delimiter=os.fsencode(delimiter), **scope)
+    ending = None if delimiter is None else os.fsencode(delimiter)
+    target = codec.query("/v1/usage", delimiter=ending, redis=redis, **scope)
     with closing(settings.driver(USAGE_S, is_long=True)) as driver:
         found = driver.call(api_calls.fetch("GET", target)._replace(is_long=True), None)
     if settings.form() == "table":
-        rows = ([_group(each), _bytes(each["bytes"]), each["keys"]] for each in found["groups"])
+        rows = ([_group(each, redis), _bytes(each["bytes"]), each["keys"]] for each in found["groups"])
         output.table(["PREFIX", "BYTES", "KEYS"], rows)
         settings.hint(f"in all {_bytes(found['bytes'])} in {found['keys']} keys")
         for node, disk in found.get("disks", {}).items():
@@ -160,11 +165,11 @@ def _table(rows: list[dict[str, Any]]) -> None:
     output.table(["NAME", "COVERS", "BYTES", "MAX BYTES", "KEYS", "MAX KEYS"], map(cells, rows))
 
 
-def _group(row: dict[str, Any]) -> str:
-    if "database" in row:
+def _group(row: dict[str, Any], redis: int | None) -> str:
+    if "database" in row and redis is None:
         return f"(redis {row['database']})"
     text = output.printable(b64decode(row["prefix_b64"]) if "prefix_b64" in row else row["prefix"].encode())
-    return (text or "(no prefix)") if row["space"] == "keys" else f"({row['space']}) {text}"
+    return (text or "(no prefix)") if row["space"] in ("keys", "redis") else f"({row['space']}) {text}"
 
 
 def _bytes(count: int | None) -> str | None:

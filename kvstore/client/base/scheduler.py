@@ -45,8 +45,7 @@ class Scheduler:
         try:
             yield from self._declare(limit_s)
         except KvError as error:
-            self._is_created = isinstance(error, QuotaExceeded | Conflict)  # Only a stored one gets these.
-            if not (self._is_created or is_unwritable(error)):
+            if not (isinstance(error, QuotaExceeded | Conflict) or is_unwritable(error)):
                 raise
             self._on_failure(error)
 
@@ -74,6 +73,8 @@ class Scheduler:
             self._on_job(found.item_id)
 
     def _on_failure(self, error: KvError) -> None:
+        # Only a stored schedule can show that a clock is wrong.
+        self._is_created |= isinstance(error, Conflict) or error.fields.get("schedule_exists") is True
         if error.code != self._failure:
             self._warn(f"{self._calls} puts no job for now, and goes on: {error}")
         self._failure, self._pause_s = error.code, PAUSE_S if is_store_at_fault(error) else LOOK_S

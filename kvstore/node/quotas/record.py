@@ -23,8 +23,8 @@ _Limit = Annotated[int, msgspec.Meta(ge=0, le=1 << 60)]
 
 class Quota(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A quota covers exactly one of these: a `prefix` of ordinary keys, a prefix of `etcd`'s keys, a `redis`
-    database, the items of a `queue`, or those of all queues whose names begin with `queue_prefix`. It needs
-    at least one of the two limits."""
+    database, the items and schedules of a `queue`, or those of all queues whose names begin with
+    `queue_prefix`. It needs at least one of the two limits."""
 
     prefix: Annotated[str, msgspec.Meta(max_length=PREFIX_CHARS_MAX)] | None = None
     etcd: Annotated[str, msgspec.Meta(max_length=PREFIX_CHARS_MAX)] | None = None

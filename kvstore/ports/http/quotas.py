@@ -12,6 +12,7 @@ from kvstore.node.quotas.record import Quota
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
 from kvstore.reserved import ETCD_KEYS
+from kvstore.rules.access.grants import REDIS_DATABASES
 from kvstore.service.cluster.quotas import QuotaRow, Usage
 
 
@@ -71,7 +72,10 @@ async def quota_delete(exchange: Exchange, encoded_name: str) -> None:
     parameters=(
         Parameter("prefix", "bytes", "Only the keys with this prefix."),
         Parameter("etcd", "bytes", "Only etcd's keys with this prefix."),
-        Parameter("delimiter", "bytes", "What ends a group's prefix. The default is a slash."),
+        Parameter("redis", "integer", "Only the keys of this Redis database, which `prefix` may narrow."),
+        Parameter(
+            "delimiter", "bytes", "What ends a group's prefix. The default is `/`, or `:` with `redis`."
+        ),
     ),
     answers={200: ("", Usage)},
     errors=(413, 429, 501, 503, 504),
@@ -81,5 +85,9 @@ async def usage(exchange: Exchange) -> None:
     query = exchange.query
     if "etcd" in query and "prefix" in query:
         raise InvalidArgument("give either prefix or etcd, not both", parameter="etcd")
+    redis = api.integer_of(query, "redis", 0, REDIS_DATABASES - 1)
+    if "etcd" in query and redis is not None:
+        raise InvalidArgument("give either redis or etcd, not both", parameter="etcd")
+    delimiter = query.get("delimiter", b"/" if redis is None else b":")
     prefix = ETCD_KEYS + query["etcd"] if "etcd" in query else query.get("prefix", b"")
-    exchange.reply(await exchange.service.quotas.usage(exchange, prefix, query.get("delimiter", b"/")))
+    exchange.reply(await exchange.service.quotas.usage(exchange, prefix, delimiter, redis))

@@ -15,7 +15,7 @@ import msgspec
 
 from kvstore import levels
 from kvstore.base.runtime.turns import Slices
-from kvstore.errors import Conflict, InvalidArgument, NotFound
+from kvstore.errors import Conflict, InvalidArgument, NotFound, QuotaExceeded
 from kvstore.reserved import SCHEDULES
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -71,7 +71,12 @@ class Schedules:
             if record == stored:
                 return self._shown(queue.name, name, record), None
             puts = [] if due is None else [queue.put_op(due.filled(value), 0, b"")]
-            done = await self._commit(queue, key, item.revision if item else 0, record, puts)
+            try:
+                done = await self._commit(queue, key, item.revision if item else 0, record, puts)
+            except QuotaExceeded as error:
+                raise QuotaExceeded(
+                    error.detail, **error.fields, schedule_exists=stored is not None
+                ) from None
             if done.succeeded:
                 item_id = Append.result_of(done.results[1]).item_id if puts else None
                 return self._shown(queue.name, name, record), item_id

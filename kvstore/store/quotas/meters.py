@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
-from kvstore.store.quotas.use import NOTHING, Use, growth_of, page_of, use_of_head
+from kvstore.store.quotas.use import NOTHING, Use, covered_by, growth_of, page_of, use_of_head
 from kvstore.store.slices import BYTES_PER_WORK, RECORD_WORK, Steps
 from kvstore.store.txn.intents import Intents, Prepared, decode_record
 from kvstore.store.txn.ops import puts_of
@@ -67,7 +67,7 @@ class Meters:
         tablet fails."""
         for prefix, meter in self._meters.items():
             if meter.rest is not None:
-                rows, meter.rest = page_of(self._engine, prefix, meter.rest)
+                rows, meter.rest = page_of(self._engine, covered_by(prefix), meter.rest)
                 meter.use = sum((use for _, use in rows), meter.use)
                 return True
         return False
@@ -76,7 +76,7 @@ class Meters:
         """Works out how a finished batch changes the use. Call this before the engine writes it, while the
         old values can still be read."""
         prefixes, changes = self.prefixes, []
-        wanted = tuple(keys.HEAD + prefix for prefix in prefixes)
+        wanted = tuple(keys.HEAD + each for prefix in prefixes for each in covered_by(prefix))
         for record_key in [each for each in batch.pending if each.startswith(wanted)]:
             key, old = record_key[1:], self._engine.get(record_key)
             changes.append((key, use_of_head(key, batch.pending[record_key]) - use_of_head(key, old)))
@@ -95,6 +95,6 @@ class Meters:
                 # again.
                 self._meters[prefix] = _Meter()
                 continue
-            rest = meter.rest
-            own = [use for key, use in changes if key.startswith(prefix) and (rest is None or key < rest)]
+            rest, covered = meter.rest, covered_by(prefix)
+            own = [use for key, use in changes if key.startswith(covered) and (rest is None or key < rest)]
             meter.use += Use(sum([use.bytes for use in own]), sum([use.keys for use in own]))

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Final
 
 import msgspec
 
-from kvstore.reserved import REDIS, prefix_end
+from kvstore.reserved import QUEUES, REDIS, SCHEDULES, prefix_end
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.redis import space
@@ -18,6 +19,7 @@ PAGE_BYTES_MAX: Final = 1 << 20
 LOOKED_UP_BYTES_MAX: Final = 8 << 20
 """`growth_of` reads at most this many bytes of old values. It counts the remaining keys as new, which can
 only overestimate."""
+_ITEMS: Final = QUEUES + b"i/{"
 
 
 class Use(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -42,6 +44,17 @@ class Use(msgspec.Struct, frozen=True, array_like=True, gc=False):
 NOTHING: Final = Use()
 
 
+def counted_as(key: bytes) -> bytes:
+    """Returns the key to compare with a quota's prefix. A quota on queues has the prefix of their items, and
+    covers their schedules too."""
+    return _ITEMS + key[len(SCHEDULES) :] if key.startswith(SCHEDULES) else key
+
+
+def covered_by(prefix: bytes) -> tuple[bytes, ...]:
+    """The inverse of `counted_as`: the sorted prefixes of all keys that count for a quota."""
+    return (prefix, SCHEDULES + prefix[len(_ITEMS) :]) if prefix.startswith(_ITEMS) else (prefix,)
+
+
 def use_of(key: bytes, value_bytes: int | None) -> Use:
     """Returns what a key counts against a quota; `value_bytes` is None if it is absent. A member of a Redis
     collection counts as bytes but not as a key, and a database's internal records do not count."""
@@ -63,7 +76,7 @@ def growth_of(
     key's stored record."""
     sizes: dict[bytes, int] = {}
     for key, value_bytes in puts:
-        if key.startswith(prefixes):
+        if counted_as(key).startswith(prefixes):
             sizes[key] = max(value_bytes, sizes.get(key, 0))
     changes, read_bytes = [], 0
     for key, value_bytes in sizes.items():
@@ -78,17 +91,19 @@ def gains_of(changes: Iterable[tuple[bytes, Use]], prefixes: tuple[bytes, ...]) 
     increase."""
     sums: dict[bytes, Use] = {}
     for key, change in changes:
-        for prefix in filter(key.startswith, prefixes):
+        for prefix in filter(counted_as(key).startswith, prefixes):
             sums[prefix] = sums.get(prefix, NOTHING) + change
     return {prefix: gain for prefix, total in sums.items() if (gain := total.gain())}
 
 
-def page_of(engine: Engine, prefix: bytes, start: bytes) -> tuple[list[tuple[bytes, Use]], bytes | None]:
-    """Returns a page of the keys under `prefix` from `start` on, each with its use, and the start of the next
-    page."""
+def page_of(
+    engine: Engine, prefixes: Iterable[bytes], start: bytes
+) -> tuple[list[tuple[bytes, Use]], bytes | None]:
+    """Returns a page of the keys under the sorted `prefixes` from `start` on, each with its use, and the
+    start of the next page."""
     rows: list[tuple[bytes, Use]] = []
     byte_count = 0
-    for key, head in _heads(engine, prefix, start):
+    for key, head in chain.from_iterable(heads_of(engine, prefix, start) for prefix in prefixes):
         if len(rows) >= PAGE_RECORDS_MAX or byte_count >= PAGE_BYTES_MAX:
             return rows, key
         rows.append((key, use_of_head(key, head)))
@@ -96,6 +111,7 @@ def page_of(engine: Engine, prefix: bytes, start: bytes) -> tuple[list[tuple[byt
     return rows, None
 
 
-def _heads(engine: Engine, prefix: bytes, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+def heads_of(engine: Engine, prefix: bytes, start: bytes) -> Iterator[tuple[bytes, bytes]]:
     end = prefix_end(keys.HEAD + prefix) or keys.HEAD_END
-    return ((key[1:], head) for key, head in engine.scan(keys.HEAD + max(prefix, start), end))
+    first = keys.HEAD + max(prefix, start)
+    return ((key[1:], head) for key, head in (engine.scan(first, end) if first < end else ()))

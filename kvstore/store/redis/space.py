@@ -65,6 +65,14 @@ def is_member(key: bytes) -> bool:
     return key.startswith(MEMBERS, key.find(b"/", len(REDIS)) + 1)
 
 
+def member_prefixes(key: bytes, value: bytes) -> list[bytes]:
+    """Returns the prefixes of a named key's member records, in order. A string has none."""
+    dropped = dropped_key(key, value)
+    if dropped is None:
+        return []
+    return [key[: key.find(b"/", len(REDIS)) + 1] + kind + value[_ID] for kind in MEMBERS]
+
+
 def dropped_key(key: bytes, value: bytes) -> bytes | None:
     """Returns the marker key that queues a collection's members for deletion, or None for other records."""
     found = _KEY.match(key)

@@ -2,6 +2,8 @@
 
 # ruff: noqa: F811 - fixtures
 
+import subprocess
+import sys
 from datetime import UTC, datetime, timedelta
 from itertools import count, pairwise
 
@@ -74,11 +76,54 @@ def test_a_removal_holds_against_a_running_worker_until_another_declares_it(kv, 
 
 
 def test_a_removal_holds_against_a_worker_that_started_at_a_full_quota(kv, cluster):
-    cluster.before = lambda seen: problem(507, "quota-exceeded") if seen.method == "PUT" else None
+    refusal = problem(507, "quota-exceeded", schedule_exists=True)
+    cluster.before = lambda seen: refusal if seen.method == "PUT" else None
     kv.queue("q").schedule("tick", "v", every="1h")
     cluster.before = lambda seen: None
     wait_for_declarations(cluster)
     assert kv.schedules() == []
+
+
+def test_a_schedule_without_room_in_its_quota_is_created_once_there_is_room(kv, caplog):
+    kv.fetch("PUT", "/v1/quotas/q", {"queue": "q", "max_keys": 0})
+    kv.queue("q").schedule("tick", "v", every="1h")
+    assert (kv.schedules(), "quota q allows 0 keys" in caplog.text) == ([], True)
+    kv.fetch("DELETE", "/v1/quotas/q")
+    until(kv.schedules)
+
+
+FORKING = """
+import os, sys, time
+from kvstore.client import Client
+
+def wait_for_jobs(queue):
+    before = queue.length()
+    while queue.length() < before + 2:
+        time.sleep(0.05)
+
+with Client(sys.argv[1]) as kv:
+    queue = kv.queue("q")
+    queue.schedule("tick", "v", every="1s")
+    if (child := os.fork()) == 0:
+        queue.stop()
+        kv.close()
+        os._exit(0)
+    os.waitpid(child, 0)
+    wait_for_jobs(queue)
+    print("the parent keeps it", flush=True)
+    if os.fork():
+        os._exit(0)
+    queue.schedule("tick", "v", every="1s")
+    wait_for_jobs(queue)
+    print("the daemon keeps it", flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_a_forked_worker_does_not_end_its_parents_schedule_and_a_daemon_can_take_it_over(cluster):
+    command = [sys.executable, "-c", FORKING, cluster.endpoints[0]]
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=120, check=True)
+    assert done.stdout == "the parent keeps it\nthe daemon keeps it\n"
 
 
 def test_a_worker_starts_while_the_store_refuses_and_declares_later(kv, cluster, caplog):

@@ -121,16 +121,37 @@ def test_a_clock_that_was_far_ahead_is_reported_until_the_schedule_is_removed():
 
 def test_a_slot_that_a_quota_refuses_stays_due():
     mail = Mail()
-    mail.ask(N1, "PUT", "/v1/quotas/mail", b'{"queue": "mail", "max_keys": 1}')
+    mail.ask(N1, "PUT", "/v1/quotas/mail", b'{"queue": "mail", "max_keys": 2}')
     mail.run(3.0)
     [other], first_slot = mail.fill("a"), declare(mail)["next_slot"]
     mail.run(3.0)
-    assert declare(mail)["code"] == "quota-exceeded"
+    assert [declare(mail)[field] for field in ("code", "schedule_exists")] == ["quota-exceeded", True]
     assert listed(mail)["schedules"][0]["due_in_ms"] < -1000, "a slot is settled without its job"
     mail.post(f"cancel?id={other['id']}")
     mail.run(3.0)
     last_slot = declare(mail)["last_slot"]
     assert [each["value"] for each in mail.listed("waiting")] == [f"{first_slot} {last_slot}"]
+
+
+@pytest.mark.parametrize("scope", [{"queue": "mail"}, {"queue_prefix": "ma"}])
+def test_a_quota_counts_the_schedules_of_its_queues(scope):
+    def create(name, queue="mail"):
+        return declare(mail, path=f"/v1/schedules/{queue}/{name}", every="1h")
+
+    def used_keys():
+        mail.run(3.0)
+        return json.loads(mail.ask(N1, "GET", "/v1/quotas").body)["quotas"][0]["used_keys"]
+
+    mail = Mail()
+    create("before"), create("free", "other"), mail.fill("a")
+    mail.ask(N1, "PUT", "/v1/quotas/mail", json.dumps(scope | {"max_keys": 3}).encode())
+    assert (used_keys(), "next_slot" in create("after"), used_keys()) == (2, True, 3)
+    assert [create("over")[field] for field in ("code", "schedule_exists")] == ["quota-exceeded", False]
+    assert all("next_slot" in each for each in (create("after"), create("more", "other")))
+    mail.ask(N1, "DELETE", "/v1/schedules/mail/before")
+    assert (used_keys(), "next_slot" in create("over")) == (2, True)
+    groups = json.loads(mail.ask(N1, "GET", "/v1/usage").body)["groups"]
+    assert {(each["space"], each["prefix"]) for each in groups} == {("queue", "mail"), ("queue", "other")}
 
 
 def test_a_removed_schedule_stays_away_for_workers_that_had_it():

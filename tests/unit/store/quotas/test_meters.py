@@ -56,7 +56,7 @@ def test_a_meter_is_exact_although_it_counts_between_the_slices_of_writes(seed: 
 def test_a_page_is_bounded_by_its_bytes() -> None:
     machine = _machine()
     machine.apply([_entry(machine, *(commands.put(b"%d" % each, bytes(600_000)) for each in range(3)))])
-    rows, rest = use.page_of(machine.engine, b"", b"")
+    rows, rest = use.page_of(machine.engine, [b""], b"")
     assert (len(rows), rest) == (2, b"2")
 
 
