@@ -6,10 +6,12 @@ import json
 import re
 
 import pytest
+import redis
 from playwright.sync_api import expect
 
 from kvstore.rules.access import tokens
 from tests.support.console import CHROMIUM, Api, press, put, row_with, shows
+from tests.support.redis_nodes import url_of
 from tests.support.users import token_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not CHROMIUM, reason="needs chromium")]
@@ -81,6 +83,23 @@ def test_a_hot_key_that_is_only_a_prefix_links_to_a_list(page, api):
         page.goto("#/activity")
         page.get_by_role("region", name="Hot keys").get_by_role("link").nth(at).click()
         expect(page.locator("tbody")).to_contain_text(text)
+
+
+def test_the_usage_leads_from_all_keys_and_from_a_quota_into_a_redis_database(page, api, cluster):
+    with redis.Redis.from_url(url_of(cluster, "n2"), db=9) as client:
+        client.mset({"acme:a:1": "x" * 5000, "acme:b": "x", "globex:1": "x"})
+    api("PUT", "/v1/quotas/tenants", {"redis": 9, "max_keys": 100})
+    prefixes = page.locator("tbody td:first-child")
+    page.goto("#/activity")
+    page.get_by_role("link", name="What takes the space?").click()
+    page.get_by_role("link", name="Redis 9").click()
+    expect(prefixes).to_have_text(["acme:", "globex:"])
+    page.goto("#/activity")
+    row_with(page, "tenants").get_by_role("link", name="Usage").click()
+    page.get_by_role("link", name="acme:").click()
+    expect(prefixes).to_have_text(["acme:a:", "keys without a longer prefix"])
+    shows(page, "in 2 keys.")
+    api("DELETE", "/v1/quotas/tenants")
 
 
 def test_only_actions_that_the_token_can_use_are_offered(page, api, cluster):

@@ -10,6 +10,7 @@ import { unanswered, whyEmpty } from "./lists.js";
 import { poll } from "./live.js";
 import { address, badge, brief, card, empty, heading, muted, name, pager, table, unfolding } from "./parts.js";
 import { ETCD } from "./spaces.js";
+import { usage, usageLink } from "./usage.js";
 
 const EVERY_MS = 5000;
 const QUOTAS_MAX = 50;
@@ -19,6 +20,7 @@ const [ROWS_MAX, KEY_BYTES_MAX] = [50, 256];
 const NEARLY = 0.9;
 
 export function activity(page) {
+  if (page.query.usage) return usage(page);
   const [top, quotas, content] = [h("div"), h("div"), h("div.stack")];
   poll(page, EVERY_MS, async (signal) => {
     const found = await get("v1/activity", {}, signal);
@@ -40,7 +42,7 @@ export function activity(page) {
       patch(quotas, card("Quotas", quotaTable(page, (await get("v1/quotas", {}, signal)).quotas)));
     });
   }
-  return [heading("Activity"), top, quotas, content];
+  return [heading("Activity", !isLimited() && usageLink("What takes the space?", "keys")), top, quotas, content];
 }
 
 const limitOf = (rows, which) => rows.length >= ROWS_MAX && h("p.progress", `These are the ${ROWS_MAX} ${which}.`);
@@ -95,12 +97,13 @@ function quotaTable(page, quotas) {
     stateOf(quota),
     use(quota.used_bytes, quota.max_bytes, size),
     use(quota.used_keys, quota.max_keys, count),
+    usageOf(quota),
   ];
   const rows = quotas.slice(first, first + QUOTAS_MAX).map(cells);
   const none = ["No quotas. ", command("kvctl quota set logs --prefix logs/ --bytes 2GiB"), " makes one."];
   const nothing = whyEmpty(page, null, "quota", none);
   const next = first + QUOTAS_MAX < quotas.length && `${first + QUOTAS_MAX}`;
-  return [table(["Name", "For", "State", "#Size", "#Keys"], rows, nothing), pager(page, next)];
+  return [table(["Name", "For", "State", "#Size", "#Keys", "#Action"], rows, nothing), pager(page, next)];
 }
 
 function scopeOf({ prefix, etcd, redis, queue, queue_prefix: names }) {
@@ -113,6 +116,12 @@ function scopeOf({ prefix, etcd, redis, queue, queue_prefix: names }) {
   const [base, own] = typeof etcd === "string" ? [ETCD, fromText(etcd)] : ["", fromText(prefix)];
   const link = h("a", { href: address("keys", { prefix: base + own }) }, own ? name(own, 60) : "all keys");
   return [base && muted("etcd "), link];
+}
+
+function usageOf({ prefix, etcd, redis }) {
+  if (typeof redis === "number") return usageLink("Usage", "redis", "", redis);
+  if (typeof etcd === "string") return usageLink("Usage", "etcd", fromText(etcd));
+  return typeof prefix === "string" && usageLink("Usage", "keys", fromText(prefix));
 }
 
 function stateOf(quota) {
