@@ -38,7 +38,7 @@ PAGES = {
     "tokens": "billing",
     "activity": "Hot keys",
     "queues": "invoices",
-    "audit": "experiment set",
+    "audit?match=banner": "experiment set",
 }
 """The address of each page, and a text that it shows once it has loaded what `furnish` wrote."""
 

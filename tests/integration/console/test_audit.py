@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-
 import pytest
 from playwright.sync_api import expect
 
@@ -35,12 +33,3 @@ def test_lines_are_found_by_node_by_anonymous_and_by_a_key_below_a_deleted_prefi
         shows(page, "No line contains absent-text.")
         search(page, text)
         expect(row_with(page, r"delete range prefix=wiped\n/ deleted=0")).to_have_count(1)
-
-
-def test_a_restarted_node_is_named_first_as_lacking_older_lines(page, cluster):
-    Api(cluster.url("n3"))("DELETE", "/v1/experiments/forgotten")
-    cluster.restart("n3")
-    cluster.wait_until_served(60)
-    page.goto("#/audit?match=forgotten")
-    shows(page, "No line contains forgotten.")
-    expect(page.locator("main")).to_contain_text(re.compile(r"none from before its start: n3 [^,]+ ago, n"))

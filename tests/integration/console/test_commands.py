@@ -21,7 +21,17 @@ from tests.support.local_cluster import PROJECT, served_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not CHROMIUM, reason="needs chromium")]
 
-EMPTY_PAGES = "leases locks policies caches experiments tokens activity queues queues?schedules=1".split()
+EMPTY_PAGES = [
+    "leases",
+    "locks",
+    "policies",
+    "caches",
+    "experiments",
+    "tokens",
+    "activity",
+    "queues",
+    "queues?schedules=1",
+]
 AWKWARD_NAMES = ("two words", """it's "$HOME" `id` \\ * é""", "--all", "-", "~", "#x")
 ONLY_NAMING = ("spaces.js", "sign_in.js")
 """These files name a command in a sentence, without arguments."""

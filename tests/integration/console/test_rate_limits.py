@@ -7,7 +7,7 @@ from playwright.sync_api import expect
 
 from kvstore.gateway.tokens import hash_of
 from tests.support.console import CHROMIUM, MARKUP, press, row_with
-from tests.support.gateway_process import gateway, service, to
+from tests.support.gateway_process import gateway, service, slow_down_limiters, to
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not CHROMIUM, reason="needs chromium")]
 
@@ -20,10 +20,11 @@ def store_token(api, secret, **terms):
 
 
 def test_a_token_that_a_gateway_has_exhausted_is_rejected_by_its_secret_and_its_id(
-    page, api, cluster, tmp_path
+    page, api, cluster, tmp_path, monkeypatch
 ):
+    slow_down_limiters(monkeypatch, tmp_path)
     secret = "an-exhausted-secret"
-    digest = store_token(api, secret, rate_limit=2, period="hour", tier="gold")
+    digest = store_token(api, secret, rate_limit=1, period="hour", tier="gold")
     outcome = page.get_by_role("status")
     page.goto("#/policies")
     page.get_by_label("API key").fill(secret)
@@ -32,12 +33,12 @@ def test_a_token_that_a_gateway_has_exhausted_is_rejected_by_its_secret_and_its_
     with service("shop") as behind:
         config = f"store: ['{cluster.client['n2']}']\n" + to(behind.url).replace("auth: none", "auth: token")
         with gateway(tmp_path, config) as running:
-            statuses = [running.ask("/x", Authorization=f"Bearer {secret}")[0] for _ in range(3)]
-    assert statuses == [200, 200, 429]
+            statuses = [running.ask("/x", Authorization=f"Bearer {secret}")[0] for _ in range(2)]
+    assert statuses == [200, 429]
     press(page, "Try")
     expect(outcome).to_contain_text("Rejected by token")
     page.goto("#/tokens")
-    expect(row_with(page, digest[:16])).to_contain_text("2 / hourgold")
+    expect(row_with(page, digest[:16])).to_contain_text("1 / hourgold")
     row_with(page, digest[:16]).get_by_role("link", name="Try").click()
     press(page, "Try")
     expect(outcome).to_contain_text("Rejected by token")

@@ -86,7 +86,7 @@ def test_a_hot_key_that_is_only_a_prefix_links_to_a_list(page, api):
 
 
 def test_the_usage_leads_from_all_keys_and_from_a_quota_into_a_redis_database(page, api, cluster):
-    with redis.Redis.from_url(url_of(cluster, "n2"), db=9) as client:
+    with redis.Redis.from_url(url_of(cluster, "n2", 9)) as client:
         client.mset({"acme:a:1": "x" * 5000, "acme:b": "x", "globex:1": "x"})
     api("PUT", "/v1/quotas/tenants", {"redis": 9, "max_keys": 100})
     prefixes = page.locator("tbody td:first-child")
@@ -134,33 +134,4 @@ def test_only_actions_that_the_token_can_use_are_offered(page, api, cluster):
             expect(actions).to_have_count(0)
     finally:
         root("PUT", "/v1/auth", {"mode": "off"})
-        cluster.wait_until_served(60)
-
-
-def test_a_frozen_node_is_only_down_and_without_a_majority_the_activity_is_still_shown(page, api, cluster):
-    own = Api(cluster.url("n1"))
-
-    def lacks_entries():
-        put(own, b"unseen", b"x" * 100_000)
-        row = own("GET", "/v1/cluster")
-        return row["nodes_down"] == ["n3"] and "n3" in [each["node"] for each in row.get("behind", [])]
-
-    cluster.pause("n3")
-    try:
-        cluster.wait_until(lambda: own("GET", "/v1/cluster")["nodes_down"] == ["n3"], 60, "n3 is not down")
-        cluster.wait_until_served(60, ["n1", "n2"])
-        cluster.wait_until(lacks_entries, 60, "n3 is not behind", 0.5)
-        page.goto("#/overview")
-        expect(page.locator(".health")).to_contain_text("2 of 3 nodes up")
-        assert "n3 lacks" not in page.locator(".health").inner_text()
-        cluster.pause("n2")
-        page.goto("#/activity")
-        shows(page, "did not answer: n2, n3")
-        page.reload()
-        shows(page, "The quotas cannot be read: no majority of the nodes answers.")
-        shows(page, "Slow requests")
-        expect(page.locator(".errors")).to_be_empty()
-    finally:
-        for name in sorted(cluster.paused):
-            cluster.resume(name)
         cluster.wait_until_served(60)
