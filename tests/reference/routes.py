@@ -9,7 +9,7 @@ INTRODUCTION = """Every operation of the HTTP API. Any node serves all of them o
 [metrics](metrics.md#requests), and the `operationId` in `/v1/openapi.json`, which has all parameters, headers
 and bodies."""
 GROUPS = (
-    ("Keys and transactions", "http.md", "/v1/kv /v1/batch /v1/requests /v1/txn"),
+    ("Keys and transactions", "http.md", "/v1/kv /v1/deletion /v1/batch /v1/requests /v1/txn"),
     ("Watches, leases and locks", "http_coordination.md", "/v1/watch /v1/leases /v1/locks /v1/elections"),
     ("Work queues", "http_queues.md", "/v1/queues /v1/schedules"),
     ("Rate limits", "../limiter/reference.md#over-http", "/v1/limits"),

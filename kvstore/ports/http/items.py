@@ -49,6 +49,10 @@ class Deleted(TypedDict, total=False):
     prev: Item
 
 
+class Deletion(TypedDict):
+    revision: int | None
+
+
 class Incremented(TypedDict):
     value: int
     revision: int

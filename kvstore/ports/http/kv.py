@@ -1,5 +1,5 @@
-"""The routes of one key: get, put, delete, incr and touch. This is the hot path, so response headers are
-formatted directly as bytes."""
+"""The routes of one key: get, put, delete, incr, touch and its last deletion. This is the hot path, so
+response headers are formatted directly as bytes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvstore.base.encoding.bodies import BatchIncr, Increment, NewTtl
 from kvstore.base.http.messages import JSON, Headers, Response
 from kvstore.errors import Conflict, InvalidArgument, KeyNotFound, KvError
 from kvstore.ports.http.exchange import REPLAYED, Exchange
-from kvstore.ports.http.items import Deleted, Incremented, Touched, Written, write_fields
+from kvstore.ports.http.items import Deleted, Deletion, Incremented, Touched, Written, write_fields
 from kvstore.ports.http.routes import IDENTITY, VALUE, Parameter, Routes
 from kvstore.service.keys import kv
 from kvstore.service.keys.kv import CONSISTENCIES, WAIT_MS_MAX, Read
@@ -188,6 +188,22 @@ def touch(exchange: Exchange, encoded_key: str) -> None:
     ttl = exchange.body(NewTtl, 'an object with "ttl", like "30s", or null for none').ttl
     op = Touch(key, None if ttl is None else ttl_ms_of(exchange, str(ttl), "$.ttl"))
     exchange.service.keys.write_then(exchange, op, partial(_on_written, exchange))
+
+
+@routes.add(
+    "GET",
+    "/v1/deletion",
+    grant="read",
+    parameters=(Parameter("key", "bytes", "The key. It is required."),),
+    answers={200: ("The `revision` is null if the key exists, or the history has no deletion.", Deletion)},
+    errors=(413, 501, 503, 504),
+)
+async def deletion(exchange: Exchange) -> None:
+    """Find the revision at which a key was deleted. A read at the revision before it gets the last value."""
+    # The key is not in the path, because browsers remove `..` from that.
+    if "key" not in exchange.query:
+        raise InvalidArgument("query parameter 'key' is missing", parameter="key")
+    exchange.reply(Deletion(revision=await exchange.service.keys.deleted_at(exchange, exchange.query["key"])))
 
 
 def incr_of(exchange: Exchange, key: bytes, body: Increment | BatchIncr, where: str) -> Incr:

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from kvstore import levels
 from kvstore.base.runtime.promises import then
 from kvstore.errors import KvError, ShardSealed
 from kvstore.node.replication.calls import Answer, ReadAnswer
@@ -21,7 +22,7 @@ from kvstore.service.keys.key_ops import checked_write, is_absent, outcome_of
 from kvstore.service.lease_grants import attachments_of
 from kvstore.store import commands
 from kvstore.store.kv.ops import Delete, Item, Put
-from kvstore.store.kv.queries import Get, Wait
+from kvstore.store.kv.queries import Deletion, Get, Wait
 from kvstore.store.ops import KeyOp
 from kvstore.store.results import RevisionResult
 from kvstore.types import ShardId
@@ -105,6 +106,15 @@ class Keys:
             shard, Wait(key, known), started_s + wait_s, started_s + timeout_s, on_read, key
         )
         return None if call is None else partial(self._router.cancel, call)
+
+    async def deleted_at(self, context: Context, key: bytes) -> int | None:
+        """Return the revision at which an absent key was last deleted, or None if the history has none."""
+        self._guard.check_key(key)
+        shard = context.shard = self._router.shard_map.shard_of(key)
+        self._guard.read(context.caller, key)
+        self._guard.check_level(levels.DELETIONS, "finding a deleted key")
+        answer = await self._router.read(shard, Deletion(key), "linearizable", context.deadline, key=key)
+        return answer.value
 
     def write_then(self, context: Context, op: KeyOp[RevisionResult], done: Done[Written]) -> None:
         key, guard = op.key, self._guard

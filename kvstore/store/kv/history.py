@@ -66,6 +66,15 @@ def record_at(engine: Engine, key: bytes, revision: int) -> bytes | None:
     return Reader(engine).follow_back(key, revision, head)
 
 
+def deleted_at(engine: Engine, meta: Meta, key: bytes) -> int | None:
+    """The revision of the key's last deletion. None if the key exists, or the history has no deletion."""
+    if engine.get(b"h" + key) is not None:
+        return None
+    # Every deletion has a marker. An unfinished entry may already have written that of a later revision.
+    markers = engine.scan(keys.marker(key, meta.revision), keys.marker(key, meta.compacted))
+    return next((keys.marker_parts(marker)[1] for marker, _ in markers), None)
+
+
 class Reader:
     """Reads old versions from one state of a tablet, and adds up what that costs."""
 

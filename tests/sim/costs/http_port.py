@@ -54,6 +54,7 @@ ROWS = {
         "watch": lambda h: h("watch", prefix="p/"),
         "put over a large value": lambda h: h("put", h.large(), body=b"v"),
         "delete": lambda h: h("delete", h.large()),
+        "deletion": lambda h: (h("delete", key := h.large()), h("deletion", key=key)),
         "incr": lambda h: h("incr", "n", op="incr"),
         "explain": lambda h: h("explain", KEY),
         "scan of names": lambda h: h("scan", **NAMES, with_ttl=1),

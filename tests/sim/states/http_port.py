@@ -45,6 +45,7 @@ ROWS = {
     },
     READS: {
         "get": lambda h: h("get", h.key()),
+        "deletion": lambda h: h("deletion", key=h.name),
         "batch that reads": lambda h: h("batch", body={"ops": h.ops("get")}),
         "lease_get": lambda h: h("lease_get", h.lease()),
         "lock_holder": lambda h: h("lock_holder", h.held("lock")[0]),

@@ -111,6 +111,7 @@ ROWS: dict[str, Row] = {
     "put": Row("/v1/kv/app/1", "write app/", "write apq/"),
     "delete": Row("/v1/kv/app/1", "write app/", "read app/"),
     "touch": Row("/v1/keys/app/1/touch", "write app/", "read app/", {"ttl": "5s"}),
+    "deletion": Row("/v1/deletion?key=app/1", "read app/", "write app/"),
     "scan": Row("/v1/kv?prefix=app/", "read app/", "read app/1"),
     "range_delete": Row("/v1/kv?prefix=app/&confirm=*", "write app/", "write app/1"),
     "watch": Row("/v1/watch?prefix=app/", "read app/", "read app/1"),

@@ -73,6 +73,9 @@ def compare(tablet: Tablet, model: Model) -> None:
         assert {item[0]: item[1] for item in found} == model.states[revision]
         for key in KEYS:
             assert tablet.value(key, revision) == model.states[revision].get(key)
+    last = {key: revision for revision, _, key, _ in model.changes if revision > compacted}
+    for key in KEYS:
+        assert ask_packed(machine, ["deletion", key]) == (None if key in model.states[-1] else last.get(key))
     events: list[Any] = []
     at = compacted
     while at <= newest:

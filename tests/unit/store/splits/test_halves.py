@@ -96,6 +96,7 @@ def reads(tablet, shard):
             for at in range(compacted, revision + 1, 9)
         ],
         "gets": [tablet.get(key, at) for key in filter(owns, KEYS) for at in (None, compacted, revision - 5)],
+        "deletions": [query(["deletion", key]) for key in filter(owns, KEYS)],
         "changes": [row for row in query(["changes", compacted, {"prev": True}])[0] if owns(row[2])],
         "holders": [query(["holder", name]) for name in filter(owns, LOCKS)],
         "leases": (query(["leases", leases]), query(["lease_owners", leases])),
