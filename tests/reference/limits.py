@@ -696,6 +696,7 @@ GROUPS = {
             "ports.redis.service.browsing:PARTS_MAX",
             "it is cut",
         ),
+        ("the same with `member`", "ports.redis.service.browsing:WHOLE_PARTS_MAX", "it is cut"),
         ("names in `INFO`, `CONFIG GET` or `COMMAND`", "ports.redis.resp.server:NAMES_MAX", REFUSED),
         (
             "the age of INFO's key counts, plus 1 s for every 5,000 keys",

@@ -59,7 +59,11 @@ class RedisContent(RedisKey):
     "GET",
     "/v1/redis/{database}/keys",
     grant="redis",
-    parameters=(Parameter("match", "bytes", "A pattern, as for SCAN."), _CURSOR),
+    parameters=(
+        Parameter("match", "bytes", "A pattern, as for SCAN."),
+        Parameter("find", "bytes", "A part of the name, in upper or lower case."),
+        _CURSOR,
+    ),
     answers={200: ("A page. It may be empty although there is a next one.", RedisKeys)},
     errors=(413, 501, 503, 504),
 )
@@ -67,7 +71,11 @@ async def redis_keys(browser: Callable[[], Browser], exchange: Exchange, databas
     """List the keys of a Redis database, with their types and sizes."""
     query = exchange.query
     found, cursor = await browser().keys(
-        exchange, database_in_path(database), query.get("match", b"*"), query.get("cursor", b"")
+        exchange,
+        database_in_path(database),
+        query.get("match", b"*"),
+        query.get("cursor", b""),
+        query.get("find", b""),
     )
     exchange.reply({"items": [_key_of(exchange, each) for each in found], "next": _text_of(cursor)})
 
@@ -76,7 +84,11 @@ async def redis_keys(browser: Callable[[], Browser], exchange: Exchange, databas
     "GET",
     "/v1/redis/{database}/value",
     grant="redis",
-    parameters=(Parameter("key", "bytes", "The key. It is required."), _CURSOR),
+    parameters=(
+        Parameter("key", "bytes", "The key. It is required."),
+        _CURSOR,
+        Parameter("member", "integer", "Only the member at this index of the page, with whole strings."),
+    ),
     answers={200: ("A string, or a page of members.", RedisContent)},
     errors=(404, 413, 501, 503, 504),
 )
@@ -85,8 +97,9 @@ async def redis_value(browser: Callable[[], Browser], exchange: Exchange, databa
     query = exchange.query
     if "key" not in query:
         raise InvalidArgument("query parameter 'key' is missing", parameter="key")
+    member = api.integer_of(query, "member", 0, api.INT64_MAX)
     summary, members, cursor = await browser().read(
-        exchange, database_in_path(database), query["key"], query.get("cursor", b"")
+        exchange, database_in_path(database), query["key"], query.get("cursor", b""), member
     )
     rows = [
         {

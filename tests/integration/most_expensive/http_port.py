@@ -150,7 +150,7 @@ def repeated(items, count):
 # ---- requests that leave the large values as they are
 
 
-@CASES.add("get", "put", "delete", "incr", "touch", "explain")
+@CASES.add("get", "put", "delete", "incr", "touch", "explain", "deletion")
 def one_key(http):
     key = "k" * LIMITS.key_bytes_max
     for _ in range(2):
@@ -161,6 +161,7 @@ def one_key(http):
     with http.open("incr", key, op="incr") as response:
         assert json.load(response)["code"] == "not-a-number"
     assert http("delete", key, prev=1)["deleted"] == 1
+    assert http("deletion", key=key)["revision"] > revision
 
 
 @CASES.add("scan")
@@ -457,6 +458,7 @@ def redis_keys(http):
         assert len(http("redis_keys", 15, match="*?" * 3 + "*" * 1000)["items"]) == 3
         for key in ("string", "stream", "list"):
             assert http("redis_value", 15, key=key)["type"] == key
+            assert http("redis_value", 15, key=key, member=0)["type"] == key
         client.delete("string", "stream", "list")
 
 

@@ -71,3 +71,26 @@ def test_failures_are_errors_of_http(node):
         node.problem(node.ask("GET", f"/v1/redis/{target}"), 400, "invalid-argument")
     node.redis.error = b"-TRYAGAIN no leader\r\n"
     node.problem(node.ask("GET", "/v1/redis/0/keys"), 503, "unavailable")
+
+
+def test_a_search_ignores_case_and_finds_any_bytes(node, client):
+    client("MSET", *(word for number in range(60) for word in (f"Émile{number}", "", f"other{number}", "")))
+    assert sorted(map(len, pages(node, "keys?find=%c3%a9MILE", "items"))) == [10, 50]
+    assert sum(map(len, pages(node, "keys?find=%89m&match=*7", "items"))) == 6
+
+
+def test_one_member_comes_whole(node, client):
+    client("XADD", "wide", "1-1", "f", "v")
+    client("XADD", "wide", "2-1", "f", "v" * 5000, *range(browsing.WHOLE_PARTS_MAX - 1))
+    [[entry]] = pages(node, "value?key=wide&member=1", "members")
+    assert [part["value"] for part in entry["parts"][:3]] == ["2-1", "f", "v" * 5000]
+    assert len(entry["parts"]) == browsing.WHOLE_PARTS_MAX == entry["part_count"] - 2
+    assert pages(node, "value?key=wide&member=2", "members") == [[]]
+
+
+@pytest.mark.parametrize(
+    "command", ["HSET c f{0} v", "RPUSH c e{0}", "SADD c m{0}", "ZADD c 1 m{0}", "XADD c * f v"]
+)
+def test_a_full_last_page_has_no_next(node, client, command):
+    client.send(*(command.format(number) for number in range(3 * browsing.ROWS_MAX)))
+    assert list(map(len, pages(node, "value?key=c", "members"))) == [browsing.ROWS_MAX] * 3
