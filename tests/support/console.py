@@ -10,6 +10,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
+from re import Pattern
 from typing import Any
 
 import redis
@@ -73,7 +74,7 @@ class Api:
             raise
 
 
-def shows(page: Page, text: str) -> None:
+def shows(page: Page, text: str | Pattern[str]) -> None:
     expect(page.locator("main")).to_contain_text(text)
 
 

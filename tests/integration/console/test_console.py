@@ -172,7 +172,7 @@ def test_a_folder_is_deleted_only_with_the_count_that_was_shown(page, api):
     expect(page.get_by_role("dialog")).to_contain_text("The number of keys has changed")
     assert stored(api, b"old/a")
     press(page, "Delete 3 keys")
-    expect(page.get_by_role("dialog")).to_have_count(0)
+    expect(page.get_by_role("dialog")).to_contain_text("Deleted 3 keys")
     assert [item["key"] for item in api("GET", "/v1/kv?prefix=old")["items"]] == ["older"]
 
 
@@ -188,7 +188,7 @@ def test_every_key_of_a_large_deleted_folder_can_be_restored(page, api):
     press(page, "Delete folder")
     expect(page.get_by_role("dialog")).to_contain_text("no way back")
     press(page, "Delete 130 keys")
-    expect(page.get_by_role("dialog")).to_have_count(0)
+    expect(page.get_by_role("dialog")).to_contain_text("Deleted 130 keys")
     page.goto("#/key?key=lots/129")
     press(page, "Restore this version")
     save(page)
@@ -677,7 +677,7 @@ def test_the_keyboard_is_enough(page, api):
     expect(page.get_by_role("button", name="Edit")).to_be_focused()
     tab_to("Delete")
     tab_to("Delete")
-    shows(page, "No key begins")
+    shows(page, "This key was deleted")
     assert stored(api, b"typed/1") is None
 
 
@@ -748,6 +748,7 @@ def test_a_restricted_token_signs_in_and_is_told_the_missing_grant(page, cluster
         shows(page, "no longer accepts your token")
         page.get_by_label("Token").fill(token_of("root"))
         press(page, "Sign in")
+        edit(page, "2")
         save(page)
         expect(page.locator("pre")).to_have_text("2")
     finally:

@@ -72,11 +72,24 @@ export async function operate(op, key, fields, signal) {
   return result.status === 404 ? null : result;
 }
 
-/** Reads a key, or null. If it has a time to live, `expiresAt` is the end of that by the browser's clock. */
+/** Adds `expiresAt` to an item: the end of its time to live by the browser's clock, or null. */
+export const withExpiry = (item, askedAt) => ({
+  ...item,
+  expiresAt: item.ttl_ms === null ? null : askedAt + item.ttl_ms,
+});
+
+/** Reads a key `withExpiry`, or null. */
 export async function readKey(key, revision, signal) {
   const askedAt = Date.now();
   const item = await operate("get", key, { revision }, signal);
-  return item && { ...item, expiresAt: item.ttl_ms === null ? null : askedAt + item.ttl_ms };
+  return item && withExpiry(item, askedAt);
+}
+
+/** Reads a page of keys, each `withExpiry`. */
+export async function readKeys(path, query, signal) {
+  const askedAt = Date.now();
+  const page = await get(path, query, signal);
+  return { ...page, items: page.items.map((item) => withExpiry(item, askedAt)) };
 }
 
 /** Yields the text of a stream as it arrives. It throws if the stream falls silent. */

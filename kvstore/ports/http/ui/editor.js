@@ -3,16 +3,19 @@
 import { operate, readKey } from "./api.js";
 import { escaped, field, fromHex, fromText, toHex, toText, unescaped } from "./bytes.js";
 import { h } from "./dom.js";
+import { plural } from "./format.js";
 import { beginsLikeJson, jsonError } from "./json.js";
 import { metadataFacts, metadataInputs } from "./metadata.js";
 import { DONE, closer, dialog, facts, form, input, written } from "./parts.js";
 import { viewer } from "./value.js";
 
+const UNITS_MS = { day: 86_400_000, hour: 3_600_000, minute: 60_000, second: 1000, millisecond: 1 };
+
 /** Null if a text area would not keep the bytes: it turns carriage returns into line feeds. */
 const editableText = (bytes) => (/[\r\0]/.test(bytes) ? null : toText(bytes));
 
 /** Edits `item`, which `readKey` gave, or creates a key if it is null. Calls `onSaved(key)`.
-    With an `earlier` version of the key, the draft begins with the value and content type of that. */
+    With an `earlier` version of the key, the draft begins with the value, content type, expiry and lease of that. */
 export function edit(key, item, onSaved, earlier = null) {
   const first = field(earlier ?? item ?? {}, "value");
   const [value, metadata] = [valueInput(first), metadataInputs(item, earlier)];
@@ -25,12 +28,21 @@ export function edit(key, item, onSaved, earlier = null) {
     element.querySelector(".outcome").replaceChildren();
   };
 
+  const reasonOf = (current, hasExpired) => {
+    const expiry = current && !earlier ? "is about to expire" : "has expired";
+    const subject = earlier ? "This version" : "The key";
+    if (hasExpired) return `${subject} ${expiry}. Enter a new time to live, or "for ever".`;
+    if (!current) return "The key was deleted meanwhile.";
+    const note = earlier ? "" : " The fields that you have not changed now follow it.";
+    return `${item ? "The key was changed meanwhile." : "The key exists already."}${note}`;
+  };
+
   const refused = (current) => {
     rival = current;
     // A deleted key is created again as it was last seen.
     if (current || !item) metadata.follow(current);
     const hasExpired = metadata.askIfExpired();
-    return refusal(reasonOf(current, { isEdit: Boolean(item), hasExpired }), current, value.read());
+    return refusal(reasonOf(current, hasExpired), current, value.read());
   };
 
   const save = async (fields, submitter) => {
@@ -42,7 +54,7 @@ export function edit(key, item, onSaved, earlier = null) {
     const current = base && (await readKey(target));
     if (current?.revision !== base?.revision) return refused(current);
     if (current) metadata.follow(current);
-    if (metadata.askIfExpired()) return refusal(reasonOf(current, { hasExpired: true }), (rival = current));
+    if (metadata.askIfExpired()) return refusal(reasonOf(current, true), (rival = current));
     const condition = base ? { if_revision: base.revision } : { if_absent: true };
     try {
       await written(() => operate("put", target, { value_b64: btoa(bytes), ...metadata.read(), ...condition }));
@@ -72,8 +84,8 @@ export function edit(key, item, onSaved, earlier = null) {
 function replaced(item) {
   const { element, show } = viewer();
   show(field(item, "value"));
-  const text = `This is the current value, version ${item.version}. Saving replaces it by the value in the field below.`;
-  return [h("p.notice.quiet", text), element];
+  const text = `This is the current value, version ${item.version}. Saving replaces it, with its time to live and lease.`;
+  return [h("p.notice.quiet", text), element, facts(metadataFacts(item))];
 }
 
 /** What is wrong with a value that is meant as JSON, to judge by its content type, its start or the `first` draft. */
@@ -94,7 +106,14 @@ function jsonWarning(flaw, attributes) {
 function inOwnWords(error) {
   if (error.code === "lease-not-found") return new Error("Not saved: there is no such lease. It may have ended.");
   const named = (_, name) => `the ${name === "ttl" ? "time to live" : name.replace("_b64", "").replace("_", " ")}`;
-  return Object.assign(error, { message: error.message.replace(/\$\.ops\[0\]\.(\w+)/, named) });
+  const range = (_, low, high) => `from ${inLargestUnit(low)} to ${inLargestUnit(high)}`;
+  const message = error.message.replace(/\$\.ops\[0\]\.(\w+)/, named).replace(/from (\d+)ms to (\d+)ms/, range);
+  return Object.assign(error, { message });
+}
+
+function inLargestUnit(ms) {
+  const [unit, unitMs] = Object.entries(UNITS_MS).find(([, each]) => ms % each === 0);
+  return plural(ms / unitMs, unit);
 }
 
 function valueInput(bytes) {
@@ -121,13 +140,6 @@ function valueInput(bytes) {
   return { element: h("div.value-input", label, toggle, note), read, isChanged };
 }
 
-function reasonOf(current, { isEdit, hasExpired }) {
-  const question = 'Enter a new time to live, or "for ever".';
-  if (hasExpired) return `The key ${current ? "is about to expire" : "has expired"}. ${question}`;
-  if (!current) return "The key was deleted meanwhile.";
-  return isEdit ? "The key was changed meanwhile." : "The key exists already.";
-}
-
 /** Says why nothing was saved, shows the `current` item if there is one, and offers to replace that. */
 function refusal(reason, current, draft) {
   const { element, show } = viewer();
@@ -137,10 +149,9 @@ function refusal(reason, current, draft) {
     h(
       "p.notice.warning",
       { tabindex: "-1" },
-      h("strong", "Not saved. "),
+      h("strong", isSame ? "The key already has your value, perhaps from an earlier attempt. " : "Not saved. "),
       reason,
-      isSame && " It already has your value, perhaps from an earlier attempt.",
-      current && ` This is revision ${current.revision}; the fields that you have not changed now follow it.`,
+      current && ` This is revision ${current.revision}:`,
     ),
     current && [element, facts(metadataFacts(current))],
     h(

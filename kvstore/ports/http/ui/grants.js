@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 import { fromText } from "./bytes.js";
-import { ETCD, baseOf, isProtected } from "./spaces.js";
+import { ETCD, baseOf, isProtected, isReserved } from "./spaces.js";
 
 /** Pairs of kind and scope. Null if everything is allowed, or if the grants are not known yet. */
 let grants = null;
@@ -30,14 +30,19 @@ export function ownPrefixes(verb, base) {
 export const may = (verb, prefix) =>
   !isLimited() || ownPrefixes(verb, baseOf(prefix)).some((each) => prefix.startsWith(each));
 
-/** Whether to offer writes to a key, or to all keys of a folder. Two reserved folders have grants of their own. */
+/** Whether to offer writes to a key, or to all keys of a folder. The console's writes have conditions, so they need
+    the grant to read too. */
 export function mayChange(key) {
   if (isProtected(key)) return false;
-  if (isLimited() && key.startsWith("_gateway/")) return scopesOf("gateway").length > 0;
-  if (isLimited() && key.startsWith("_cached/")) return scopesOf("cache").length > 0;
-  return may("write", key);
+  if (isLimited() && isReserved(key)) return reservedWrites().some((each) => key.startsWith(each));
+  return may("write", key) && may("read", key);
 }
+
+const reservedWrites = () => [
+  ...scopesOf("cache").map((cache) => `_cached/${cache}/`),
+  ...scopesOf("gateway").map(() => "_gateway/answers/"),
+];
 
 /** Whether the user may create any key with this prefix. */
 export const mayCreate = (prefix) =>
-  mayChange(prefix) || ownPrefixes("write", "").some((each) => each.startsWith(prefix));
+  [prefix, ...scopesOf("write"), ...scopesOf("read")].some((each) => each.startsWith(prefix) && mayChange(each));

@@ -1,8 +1,8 @@
 // The page of one key: its value, its facts and its earlier versions.
 
-import { readKey } from "./api.js";
+import { get, readKey } from "./api.js";
 import { field } from "./bytes.js";
-import { deletionOf, noteDeletion, recallDeletion, removeKey } from "./deletions.js";
+import { removeKey } from "./deletions.js";
 import { h, patch } from "./dom.js";
 import { edit } from "./editor.js";
 import { size } from "./format.js";
@@ -21,7 +21,7 @@ const VERSIONS_MAX = 50;
 export function key(page) {
   const { key = "" } = page.query;
   const [actions, notice, state, details, history] = [h("div.actions"), h("div"), h("div.corner"), h("div"), h("div")];
-  const value = viewer();
+  const [value, side] = [viewer(), h("div.stack", card("Details", details), card("Versions", history))];
   // `versions` runs from the newest backwards. That is `item`, unless the key is deleted and `item` is null.
   // `chosen` is the earlier one on show, if any.
   let [item, versions, chosen, isCompacted, readAt] = [null, [], null, false, 0];
@@ -40,17 +40,18 @@ export function key(page) {
       command && muted("Only ", h("code", command), " and its routes change this key."),
       baseOf(key) && muted("Only etcd's clients change this key."),
       !command && !baseOf(key) && !mayChange(key) && muted("Your token may not change this key."),
-      mayChange(key) && button(verb, () => edit(key, item, onSaved, earlier), "primary"),
+      mayChange(key) && button(verb, () => edit(key, item, onChanged, earlier), "primary"),
       item && earlier && button("Show the current version", choose(item)),
-      item && !earlier && mayChange(key) && button("Delete", () => removeKey(key, item)),
+      item && !earlier && mayChange(key) && button("Delete", () => removeKey(key, item, onChanged)),
     );
     value.element.hidden = !shown();
     if (shown()) value.show(field(shown(), "value"));
     const which = earlier && `This is the earlier version ${earlier.version}, of revision ${earlier.revision}.`;
-    if (!shown()) patch(notice, parts.empty("This key does not exist."));
-    else if (item) patch(notice, earlier && h("p.notice.quiet", which));
-    else patch(notice, h("p.notice.warning", h("strong", "This key was deleted. "), which));
-    drawFacts();
+    const gone = `This key was deleted${versions[0]?.expiresAt || versions[0]?.lease ? ", or has expired" : ""}. `;
+    if (item) patch(notice, earlier && h("p.notice.quiet", which));
+    else if (earlier) patch(notice, h("p.notice.warning", h("strong", gone), which));
+    const revisions = shown() && { Revision: shown().revision, "Created at revision": shown().create_revision };
+    patch(details, shown() && parts.facts({ ...revisions, ...metadataFacts(shown()) }));
     const row = (each) =>
       h(
         "li",
@@ -61,25 +62,21 @@ export function key(page) {
           muted(`revision ${each.revision} · ${size(each.size)}`),
         ),
       );
-    const hasMore = versions.at(-1)?.version > 1 && versions.length < VERSIONS_MAX;
+    const end =
+      (isCompacted && "Earlier versions are no longer kept.") ||
+      (versions.length >= VERSIONS_MAX && `The console shows only the newest ${VERSIONS_MAX} versions.`);
     patch(
       history,
       h("ol.versions", versions.map(row)),
-      hasMore &&
-        (isCompacted ? h("p.muted", "Earlier versions are no longer kept.") : button("Earlier versions", more)),
+      versions.at(-1)?.version > 1 && (end ? h("p.muted", end) : button("Earlier versions", more)),
     );
-  };
-
-  const drawFacts = () => {
-    const version = shown();
-    const revisions = version && { Revision: version.revision, "Created at revision": version.create_revision };
-    patch(details, version && parts.facts({ ...revisions, ...metadataFacts(version) }));
+    side.hidden = !shown();
   };
 
   const load = async (signal) => {
     const askedAt = performance.now();
     const current = await read(key, undefined, signal);
-    const newest = current ?? (await beforeDeletion(key, signal));
+    const { version: newest, whyNone } = current ? { version: current } : await beforeDeletion(key, signal);
     if (askedAt < readAt) return;
     readAt = askedAt;
     const older = versions.filter(
@@ -88,10 +85,13 @@ export function key(page) {
     const isGapless = older[0]?.version === newest?.version - 1;
     [item, versions] = [current, newest ? [newest, ...(isGapless ? older : [])].slice(0, VERSIONS_MAX) : []];
     isCompacted &&= isGapless;
+    // The key was created again, so the chosen version is not one of its own.
+    if (chosen?.create_revision !== newest?.create_revision) chosen = null;
+    if (!newest) patch(notice, parts.empty(`This key does not exist, and ${whyNone}.`));
     draw();
   };
   // A draft can outlive this page.
-  const onSaved = () => {
+  const onChanged = () => {
     chosen = null;
     if (page.signal.aborted) parts.go("key", { key });
     else load(page.signal).catch(page.report);
@@ -100,7 +100,8 @@ export function key(page) {
   // A key as of the revision before its last change is its previous version.
   const more = async () => {
     try {
-      for (let left = VERSIONS_AT_ONCE; left > 0 && versions.at(-1)?.version > 1; left--) {
+      const wanted = Math.min(VERSIONS_AT_ONCE, VERSIONS_MAX - versions.length);
+      for (let left = wanted; left > 0 && versions.at(-1)?.version > 1; left--) {
         const oldest = versions.at(-1);
         const found = await read(key, BigInt(oldest.revision) - 1n, page.signal);
         if (versions.at(-1) !== oldest) break;
@@ -115,32 +116,22 @@ export function key(page) {
   };
 
   const onState = (now) => patch(state, parts.watchState(now));
-  const onChange = (event) => {
-    if (event.type !== "put") noteDeletion(key, event.revision);
-    return true;
-  };
-  follow(page, { key }, { load, probe: (signal) => readKey(key, undefined, signal), onChange, onState });
-  recallDeletion(key, page.signal)
-    .then((isFound) => isFound && load(page.signal))
-    .catch((error) => page.signal.aborted || error.code === "compacted" || page.report(error));
-  const timer = setInterval(drawFacts, 1000);
-  page.signal.addEventListener("abort", () => clearInterval(timer));
+  follow(page, { key }, { load, probe: (signal) => readKey(key, undefined, signal), onChange: () => true, onState });
   return [
     h("div", trail(folderOf(key)), parts.heading(parts.unfolding(ownName(key)), actions)),
-    h(
-      "div.split",
-      card("Value", state, notice, value.element),
-      h("div.stack", card("Details", details), card("Versions", history)),
-    ),
+    h("div.split", card("Value", state, notice, value.element), side),
   ];
 }
 
-/** The last version of a deleted key, if this tab has seen the deletion and the history still reaches that far. */
+/** The last `version` of a deleted key, or why there is none. */
 async function beforeDeletion(key, signal) {
+  const whyNone = "the history has no earlier version of it";
   try {
-    return deletionOf(key) ? await read(key, BigInt(deletionOf(key)) - 1n, signal) : null;
+    const { revision } = await get("v1/deletion", { key }, signal);
+    return { version: revision && (await read(key, BigInt(revision) - 1n, signal)), whyNone };
   } catch (error) {
-    if (error.code === "compacted") return null;
+    if (error.code === "compacted") return { whyNone };
+    if (error.status === 501) return { whyNone: error.message };
     throw error;
   }
 }

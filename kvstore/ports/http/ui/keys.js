@@ -2,12 +2,12 @@
 
 import { get } from "./api.js";
 import { field } from "./bytes.js";
-import { noteDeletion, removeFolder } from "./deletions.js";
+import { removeFolder } from "./deletions.js";
 import { h, patch } from "./dom.js";
 import { edit } from "./editor.js";
-import { clock, duration, size } from "./format.js";
+import { clock, size } from "./format.js";
 import { may, mayChange, mayCreate, ownPrefixes } from "./grants.js";
-import { ROWS_MAX, listed, readPreviews, searched } from "./listing.js";
+import { ROWS_MAX, listed, readPreviews, searched, startBefore } from "./listing.js";
 import { follow, once } from "./live.js";
 import * as parts from "./parts.js";
 import { keysHeading, searchForm, trail } from "./places.js";
@@ -48,10 +48,14 @@ export function keys(page) {
 function browse(page, listing) {
   const { prefix = "", start = "", flat = "" } = page.query;
   const [state, feed, changes, previews] = [h("div.corner"), h("ol.changes"), [], new Map()];
-  const nothing = ownName(prefix) || start ? "No key begins with this prefix." : "There are no keys yet.";
+  const previous = () => startBefore(prefix, start, flat, page.signal);
   let shown = null;
   const draw = () =>
-    patch(listing, keyTable(page, shown.rows, previews, nothing), shown.isWhole && parts.pager(page, shown.next));
+    patch(
+      listing,
+      keyTable(page, shown.rows, previews, whyEmpty(prefix, start)),
+      shown.isWhole && parts.pager(page, shown.next, { previous }),
+    );
   // How many changes have concerned this page, and how many of them `shown` includes.
   let [changeCount, shownCount] = [0, -1];
   const load = async (signal) => {
@@ -65,7 +69,6 @@ function browse(page, listing) {
   };
   const onChange = (event) => {
     const key = field(event, "key");
-    if (event.type !== "put") noteDeletion(key, event.revision);
     changes.unshift({ key, type: event.type, at: new Date() });
     changes.splice(CHANGES_MAX);
     patch(
@@ -73,6 +76,7 @@ function browse(page, listing) {
       changes.map((each) =>
         h("li", badge(TONES[each.type], each.type), parts.keyLink(each.key, 40), muted(clock(each.at))),
       ),
+      changes.length === CHANGES_MAX && h("li.end", muted(`These are the newest ${CHANGES_MAX}.`)),
     );
     if (shown?.isWhole && concerns(event.type, key)) changeCount++;
     return shownCount !== changeCount;
@@ -84,6 +88,13 @@ function browse(page, listing) {
   const probe = (signal) => get("v1/kv", { prefix, limit: 1, keys_only: 1 }, signal);
   follow(page, { prefix }, { load, probe, onChange, onState: (now) => patch(state, parts.watchState(now)) });
   return card("Changes", state, feed);
+}
+
+function whyEmpty(prefix, start) {
+  if (start) return "There are no more keys.";
+  if (!ownName(prefix)) return "There are no keys yet.";
+  const link = h("a", { href: address("key", { key: prefix }) }, "Look for a deleted key of this name");
+  return ["No key begins with ", name(ownName(prefix)), ". ", !prefix.endsWith("/") && link];
 }
 
 /** A search is too expensive to repeat after each change, so it runs once. */
@@ -106,7 +117,7 @@ function ownTable(page, prefixes) {
     may("write", prefix) ? "read and write" : "read",
   ];
   const rows = rest.slice(0, ROWS_MAX).map(cells);
-  return [parts.table(["Your prefixes", "#You may"], rows), parts.pager(page, rest[ROWS_MAX])];
+  return [parts.table(["Your prefixes", "#You may"], rows, "There are no more prefixes."), parts.pager(page, rest[ROWS_MAX])];
 }
 
 function keyTable(page, rows, previews, nothing) {
@@ -117,7 +128,7 @@ function keyTable(page, rows, previews, nothing) {
           h("a.file", { href: address("key", { key }) }, rest(key)),
           previews.has(key) && preview(previews.get(key)),
           previews.has(key) && size(previews.get(key).size),
-          item.lease ? ["lease ", parts.leaseLink(item.lease)] : item.ttl_ms !== null && duration(item.ttl_ms),
+          [parts.countdown(item), item.lease && [item.expiresAt && ", ", "lease ", parts.leaseLink(item.lease)]],
         ]
       : [h("a.folder", { href: address("keys", { prefix: key }) }, rest(key)), "", "", ""];
   return parts.table(["Key", "Value", "#Size", "#Expires"], rows.map(cells), nothing);

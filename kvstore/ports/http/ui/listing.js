@@ -1,11 +1,9 @@
 // Reads one page of a list of keys: by folders, flat, or as the result of a search. And the beginnings of the values.
 
-import { get, request } from "./api.js";
+import { readKeys, request } from "./api.js";
 import { field, prefixEnd, toText } from "./bytes.js";
 
 export const ROWS_MAX = 50;
-/** Each large folder costs a scan of all shards. A page ends after this many, even if it is not full. */
-const SCANS_MAX = 8;
 const SCAN_ITEMS = 100;
 /** A search reads only names. It stops after this many scans, until the user asks for more. */
 const SEARCH_SCANS_MAX = 100;
@@ -14,30 +12,43 @@ const PREVIEW_BYTES = 200;
 /** The node reads each value whole before it cuts it. */
 const PREVIEWS_AT_ONCE = 17;
 
-const scan = (prefix, start, limit, signal) =>
-  get("v1/kv", { prefix, start: start || null, limit, keys_only: 1, with_ttl: 1 }, signal);
+const scan = (prefix, range, limit, signal) =>
+  readKeys("v1/kv", { prefix, ...range, limit, keys_only: 1, with_ttl: 1 }, signal);
 
-/** Yields the page after each scan. Unless it is flat, all keys of a folder make one row, without `item`. */
+/** Unless the list is flat, all keys of a folder make one row, without `item`. */
+function rowOf(item, prefix, isFlat) {
+  const key = field(item, "key");
+  const slash = isFlat ? -1 : key.indexOf("/", prefix.length);
+  return slash < 0 ? { key, item } : { key: key.slice(0, slash + 1) };
+}
+
+/** Yields the page after each scan. A scan skips the rest of a large folder, so a page takes at most one for each
+    row, and one to learn whether there is a next page. */
 export async function* listed(prefix, start, isFlat, signal) {
   const rows = [];
-  let next = start;
-  for (let scans = 1; ; scans++) {
-    const found = await scan(prefix, next, isFlat ? ROWS_MAX : SCAN_ITEMS, signal);
-    let hasMore = found.next !== null;
-    for (const item of found.items) {
-      const key = field(item, "key");
-      if (key < next) continue;
-      if (rows.length === ROWS_MAX) {
-        hasMore = true;
-        break;
-      }
-      const slash = isFlat ? -1 : key.indexOf("/", prefix.length);
-      rows.push(slash < 0 ? { key, item } : { key: key.slice(0, slash + 1) });
-      next = slash < 0 ? `${key}\0` : prefixEnd(rows.at(-1).key);
+  for (let next = start; ; ) {
+    const found = await scan(prefix, { start: next || null }, SCAN_ITEMS, signal);
+    for (const row of found.items.map((item) => rowOf(item, prefix, isFlat))) {
+      if (row.key === rows.at(-1)?.key) continue;
+      if (rows.length === ROWS_MAX) return yield { rows, next, isWhole: true };
+      rows.push(row);
+      next = row.item ? `${row.key}\0` : prefixEnd(row.key);
     }
-    const isWhole = !hasMore || rows.length === ROWS_MAX || scans === SCANS_MAX;
-    yield { rows, next: hasMore ? next : null, isWhole };
-    if (isWhole) return;
+    if (found.next === null) return yield { rows, next: null, isWhole: true };
+    yield { rows, next, isWhole: false };
+  }
+}
+
+/** The start of the page that ends before `end`. That of the first page is empty. */
+export async function startBefore(prefix, end, isFlat, signal) {
+  for (let [start, count] = [end, 0]; ; ) {
+    const found = await scan(prefix, { end: start, order: "desc" }, SCAN_ITEMS, signal);
+    for (const { key } of found.items.map((item) => rowOf(item, prefix, isFlat))) {
+      if (key === start) continue;
+      if (count++ === ROWS_MAX) return start;
+      start = key;
+    }
+    if (found.next === null) return "";
   }
 }
 
@@ -52,7 +63,7 @@ export async function* searched(prefixes, skipped, find, start, signal) {
   for (const prefix of prefixes.filter((each) => each >= start || start.startsWith(each))) {
     for (let hasMore = true; hasMore; ) {
       if (scans++ === SEARCH_SCANS_MAX) return yield { rows, next, isWhole: true, searched: count };
-      const found = await scan(prefix, next, SEARCH_ITEMS, signal);
+      const found = await scan(prefix, { start: next || null }, SEARCH_ITEMS, signal);
       for (const item of found.items) {
         const key = field(item, "key");
         if (key.includes(find, skipped) || lower(key.slice(skipped)).includes(wanted)) {

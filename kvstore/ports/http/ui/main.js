@@ -55,6 +55,8 @@ const TITLE_CHARACTERS_MAX = 80;
 const [main, nav, session, connection, standby] = ["main", "nav", "#session", "#connection", "#standby"].map((each) =>
   document.querySelector(each),
 );
+/** Whose page this is. Another user gets a new page, so that nothing of this one reaches them. */
+const user = userOf(token.get());
 let visit = new AbortController();
 let info = null;
 let routes = null;
@@ -64,8 +66,13 @@ function show() {
   const [, name, search] = location.hash.match(/^#\/(\w+)\??(.*)/s) ?? [, isLimited() ? "keys" : "overview", ""];
   const signal = leave();
   const errors = h("div.errors", { role: "alert" });
-  // The banner already says that the node is unreachable.
-  const report = (error) => patch(errors, error?.code !== "unreachable" && problem(error), error?.grant && offers());
+  // A page that was drawn under other grants may show or offer what is now refused.
+  const checkGrants = async (until) => (await learnGrants(until)) && show();
+  const report = (error) => {
+    // The banner already says that the node is unreachable.
+    patch(errors, error?.code !== "unreachable" && problem(error), error?.grant && offers());
+    if (error?.grant) checkGrants(signal).catch(() => {});
+  };
   const section = LISTED_IN[name] ?? name;
   const link = ([each, title], at) =>
     h(
@@ -83,14 +90,12 @@ function show() {
   } catch (error) {
     patch(main, problem(error));
   }
-  let areGrantsCurrent = false;
   poll({ signal, report() {} }, INFO_MS, async (polling) => {
     info = await get("v1/info", {}, polling);
     showSession();
     patch(standby, info.standby && standbyText(info.standby));
     routes ??= await get("v1/routes", {}, polling);
-    if (!areGrantsCurrent && (await learnGrants(polling))) show();
-    areGrantsCurrent = true;
+    await checkGrants(polling);
   });
   showSession();
 }
@@ -144,10 +149,14 @@ node.addEventListener("unauthenticated", () => {
   isSigningIn = true;
   for (const each of document.querySelectorAll("dialog")) each.close(SET_ASIDE);
   const onSignedIn = async () => {
+    if (userOf(token.get()) !== user) {
+      for (const each of document.querySelectorAll("dialog")) each.remove();
+      return location.reload();
+    }
     await start();
     if (!isSigningIn) document.querySelectorAll("dialog").forEach(reopen);
   };
-  main.replaceChildren(signIn(onSignedIn));
+  main.replaceChildren(signIn(onSignedIn, user));
   main.querySelector("input").focus();
   showSession();
 });
@@ -164,6 +173,7 @@ node.addEventListener("down", () => {
     h("strong", since),
     " What you see may be out of date. The console goes on when the node is back.",
     others.length > 0 && [" Other nodes:", others.slice(0, OTHERS_MAX).map(link)],
+    others.length > OTHERS_MAX && ` and ${others.length - OTHERS_MAX} more`,
   );
 });
 

@@ -1,9 +1,10 @@
 // The fields of the editor beside the value: content type, time to live and lease. A put replaces all three, so
-// those that the user has not changed are copied from the revision that the put replaces.
+// those that the user has not changed are copied: from the version that is restored, or else from the revision that
+// the put replaces.
 
 import { h } from "./dom.js";
-import { duration, millisecondsOf } from "./format.js";
-import { brief, input, leaseLink, muted } from "./parts.js";
+import { duration } from "./format.js";
+import { brief, countdown, input, leaseLink, muted } from "./parts.js";
 
 /** A key with less time left counts as expired: what is saved would be gone before anyone saw it. */
 const LEFT_MS_MIN = 1000;
@@ -13,17 +14,16 @@ const leftMs = (item) => (item?.expiresAt ? item.expiresAt - Date.now() : null);
 
 export const metadataFacts = (item) => ({
   "Content type": brief(item.content_type),
-  "Time to live": item.expiresAt ? duration(leftMs(item)) : muted("–"),
+  "Time to live": countdown(item) ?? muted("–"),
   Lease: item.lease ? leaseLink(item.lease) : muted("–"),
 });
 
-/** With an `earlier` version of the key, the content type stays that of this version. If the key is deleted, so do
-    the time to live and the lease. */
+/** `earlier` is the version to restore, if any. */
 export function metadataInputs(first, earlier) {
   const element = h(
     "div.fields",
     input("Content type", { name: "type", placeholder: "none" }),
-    input("Time to live", { name: "ttl", placeholder: `${FOR_EVER}, or like 30s` }),
+    input("Time to live", { name: "ttl", placeholder: `${FOR_EVER}, or like 2 hours` }),
     input("Lease", { name: "lease", placeholder: "none" }),
   );
   const [type, ttl, lease] = element.querySelectorAll("input");
@@ -33,11 +33,11 @@ export function metadataInputs(first, earlier) {
   const fill = (each, text) => filled.set(each, isChanged(each) ? null : (each.value = text));
   let source;
 
-  /** Makes the unchanged fields those of `item`, which may be null. */
+  /** Makes the unchanged fields those of `item`, which may be null. Those of a restore stay as they are. */
   const follow = (item) => {
-    source = item ?? earlier;
-    fill(type, (earlier ?? item)?.content_type ?? "");
-    fill(ttl, source?.expiresAt ? `${Math.max(1, Math.ceil(leftMs(source) / 1000))}s` : "");
+    source = earlier ?? item;
+    fill(type, source?.content_type ?? "");
+    fill(ttl, source?.expiresAt ? duration(leftMs(source)).replaceAll(",", "") : "");
     fill(lease, source?.lease ?? "");
   };
 
@@ -49,12 +49,12 @@ export function metadataInputs(first, earlier) {
     return true;
   };
 
-  const typedMs = (text) => (text && text !== FOR_EVER ? millisecondsOf(text, "The time to live") : null);
   const read = () => {
-    const ms = isChanged(ttl) ? typedMs(ttl.value.trim()) : leftMs(source);
+    const typed = ttl.value.trim().replace(/\s+/g, " ").toLowerCase();
+    const kept = source?.expiresAt && `${leftMs(source)}ms`;
     return {
-      content_type: (isChanged(type) ? type.value.trim() : (earlier ?? source)?.content_type) || undefined,
-      ttl: ms === null ? undefined : `${ms}ms`,
+      content_type: (isChanged(type) ? type.value.trim() : source?.content_type) || undefined,
+      ttl: (isChanged(ttl) ? typed !== FOR_EVER && typed : kept) || undefined,
       lease: (isChanged(lease) ? lease.value.trim() : source?.lease) || undefined,
     };
   };

@@ -3,7 +3,7 @@
 import { stringify } from "./api.js";
 import { INVISIBLE, escapeCharacter, escaped, unescaped } from "./bytes.js";
 import { h, patch } from "./dom.js";
-import { plural } from "./format.js";
+import { count, duration, plural } from "./format.js";
 import { ownName } from "./spaces.js";
 
 const CELL_CHARACTERS_MAX = 300;
@@ -80,8 +80,21 @@ export function brief(value) {
 /** Shows a part of a document that is a list, or may be a single value. */
 export function list(values) {
   const all = [values].flat();
-  return all.length > 0 && h("div.chips", all.slice(0, CHIPS_MAX).map(brief), all.length > CHIPS_MAX && "…");
+  return all.length > 0 && h("div.chips", all.slice(0, CHIPS_MAX).map(brief), andMore(all.length - CHIPS_MAX));
 }
+
+/** Ends a list that leaves `number` items out. */
+export const andMore = (number) => number > 0 && muted(`and ${count(number)} more`);
+
+/** The time to live of an item that has `expiresAt`, or else null. It counts down. */
+export const countdown = ({ expiresAt }) =>
+  expiresAt && h("span", { "data-expires-at": expiresAt }, duration(expiresAt - Date.now()));
+
+setInterval(() => {
+  for (const each of document.querySelectorAll("[data-expires-at]")) {
+    patch(each, duration(each.dataset.expiresAt - Date.now()));
+  }
+}, 1000);
 
 /** A column whose title begins with "#" holds numbers. `nothing` is shown if there are no rows. */
 export function table(columns, rows, nothing) {
@@ -108,13 +121,17 @@ export function facts(pairs) {
   );
 }
 
-/** Links to the first page of a list and to the next, which begins at `next`. */
-export function pager(page, next, onward = "Next page") {
+/** Links to the first page of a list and to the next, which begins at `next`. `previous()`, if the list has it, gives
+    the start of the page before this one. */
+export function pager(page, next, { onward = "Next page", previous } = {}) {
   const link = (text, start) => h("a.button", { href: address(page.name, { ...page.query, start }) }, text);
-  return (
-    (page.query.start || next) &&
-    h("div.pager", page.query.start && link("First page"), next && link(onward, next))
-  );
+  const back = () =>
+    previous().then(
+      (start) => go(page.name, { ...page.query, start }),
+      (error) => page.signal.aborted || page.report(error),
+    );
+  const backward = page.query.start && [link("First page"), previous && button("Previous page", back)];
+  return (backward || next) && h("div.pager", backward, next && link(onward, next));
 }
 
 /** The `table` of what a search has found, if anything, and how far it has come. `isFull` says that it stopped for
@@ -122,11 +139,12 @@ export function pager(page, next, onward = "Next page") {
 export function searchResult(page, table, { next, isWhole, isFull, searched }) {
   const among = searched === undefined ? "" : ` among ${plural(searched, "key")}`;
   const further = next ? " There are more to search." : "";
-  const outcome = table ? !isFull && `This is all${among}.${further}` : `No name matches${among}.${further}`;
+  const none = `No ${page.query.start ? "further " : ""}name matches${among}.${further}`;
+  const outcome = table ? !isFull && `This is all${among}.${further}` : none;
   return [
     table,
     h(`p.${table ? "progress" : "empty"}`, { role: "status" }, isWhole ? outcome : `Searching${among}…`),
-    isWhole && pager(page, next, isFull ? undefined : "Search further"),
+    isWhole && pager(page, next, isFull ? {} : { onward: "Search further" }),
   ];
 }
 
@@ -187,7 +205,7 @@ export const [DONE, SET_ASIDE] = ["done", "set aside"];
     a question. The form's `submit` ends it with `close(DONE)`. */
 export function dialog(title, content, hasDraft = () => false) {
   const isBusy = () => Boolean(element.querySelector("form[aria-busy]"));
-  const onUnload = (event) => (hasDraft() || isBusy()) && event.preventDefault();
+  const onUnload = (event) => element.isConnected && (hasDraft() || isBusy()) && event.preventDefault();
   // Not every way of closing a dialog can be prevented, so it is opened again instead.
   const onclose = () => {
     if (element.returnValue === SET_ASIDE && hasDraft()) return;

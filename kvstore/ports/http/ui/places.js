@@ -3,7 +3,7 @@
 import { escaped, unescaped } from "./bytes.js";
 import { h } from "./dom.js";
 import { ownPrefixes, scopesOf } from "./grants.js";
-import { address, form, go, input, name } from "./parts.js";
+import { address, andMore, form, go, input, name } from "./parts.js";
 import { ETCD, baseOf, ownName } from "./spaces.js";
 
 const TRAIL_FOLDERS_MAX = 6;
@@ -56,6 +56,8 @@ export function searchForm(page, ...more) {
 export function offers() {
   const link = (page, query, ...text) => h("li", h("a", { href: address(page, query) }, text));
   const keys = (title) => (prefix) => link("keys", { prefix }, title, ownName(prefix) && [" ", name(ownName(prefix))]);
+  const cut = (all) =>
+    all.length > OFFERS_MAX ? [...all.slice(0, OFFERS_MAX), h("li", andMore(all.length - OFFERS_MAX))] : all;
   const links = [
     ownPrefixes("read", "").map(keys("Keys")),
     ownPrefixes("read", ETCD).map(keys("etcd's keys")),
@@ -63,6 +65,6 @@ export function offers() {
     scopesOf("lock").map((prefix) => link("locks", { prefix }, "Locks", prefix && [" ", name(prefix)])),
     scopesOf("queue").map((prefix) => link("queues", { prefix }, "Queues", prefix && [" ", name(prefix)])),
     Object.entries(FEATURES).map(([kind, [page, title]]) => scopesOf(kind).map(() => link(page, {}, title))),
-  ].flatMap((group) => group.flat().slice(0, OFFERS_MAX));
+  ].flatMap((group) => cut(group.flat()));
   return links.length > 0 && h("section.card", h("h2", "Your token may see"), h("ul.offers", links));
 }

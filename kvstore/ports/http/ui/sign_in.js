@@ -4,9 +4,10 @@ import { get, token } from "./api.js";
 import { h } from "./dom.js";
 import { form, input, muted } from "./parts.js";
 
-export const userOf = (text) => text.match(/^kv_([\w.@-]+)\.[\da-z]+_[\dA-Za-z]+$/)?.[1];
+export const userOf = (text) => text?.match(/^kv_([\w.@-]+)\.[\da-z]+_[\dA-Za-z]+$/)?.[1];
 
-export function signIn(onDone) {
+/** `user` is the one who was signed in before, if any. */
+export function signIn(onDone, user) {
   const wasRefused = token.get() !== null;
   const isExposed = !isSecureContext;
   token.forget();
@@ -17,6 +18,7 @@ export function signIn(onDone) {
       muted("This cluster needs a token. ", h("code", "kvctl user add"), " makes one. It is kept in this tab only."),
     ),
     wasRefused && h("p.notice.warning", "The cluster no longer accepts your token."),
+    user && h("p.muted", `Changes that are not saved are kept only for ${user}.`),
     isExposed && h("p.notice.warning", "This connection has no TLS: others on the network can read the token."),
     input("Token", { name: "token", type: "password", required: true, placeholder: "kv_…" }),
     h("button.primary", "Sign in"),

@@ -15,9 +15,12 @@ const COMMANDS = new Map([
   ["_caches/", "kvctl cache"],
   ["_locks/", "kvctl lock"],
   ["_elections/", "kvctl elect"],
-  ...["d/{", "h/{", "i/{", "p/", "q/{", "x/{"].map((kind) => [`_kvstore/queues/${kind}`, "kvctl queue"]),
+  ...["d/{", "h/{", "i/{", "p/", "q/{", "s/{", "x/{"].map((kind) => [`_kvstore/queues/${kind}`, "kvctl queue"]),
 ]);
 export const commandOf = (key) => [...COMMANDS].find(([prefix]) => key.startsWith(prefix))?.[1];
 /** Whether puts and deletes are refused for this key or prefix, whatever the grants. */
 export const isProtected = (key) =>
   Boolean(commandOf(key)) || key.startsWith(ETCD) || /^_redis\/\{db(\d|1[0-5])\}\//.test(key);
+/** Whether the key needs the grant of a feature. No grant to `read` or `write` covers it. */
+export const isReserved = (key) =>
+  /^_(cached|caches|elections|etcd|experiments|gateway|kvstore\/queues|limits|locks|redis)\//.test(key);

@@ -1,6 +1,6 @@
 // Shows a value as text, JSON or hex.
 
-import { INVISIBLE, escapeCharacter, field, toArray, toHex, toText } from "./bytes.js";
+import { INVISIBLE, escapeCharacter, escaped, field, toArray, toHex, toText } from "./bytes.js";
 import { h, patch } from "./dom.js";
 import { size } from "./format.js";
 import { beginsLikeJson, indented, jsonError } from "./json.js";
@@ -52,12 +52,26 @@ export function viewer() {
 export function preview(item) {
   const bytes = field(item, "value");
   const isCut = bytes.length < item.size;
-  // The cut may have split a character.
-  const text = toText(bytes) ?? (isCut ? toText(bytes.replace(/[\xc2-\xf4][\x80-\xbf]{0,2}$/, "")) : null);
+  const text = toText(isCut ? wholeCharacters(bytes) : bytes);
   if (!text) return muted(bytes ? "binary" : "empty");
   const line = text.replace(/[ \n\r\t]+/g, " ").replace(INVISIBLE, escapeCharacter);
   return h("bdi.preview", { dir: "ltr" }, line, isCut && "…");
 }
+
+/** A value in a table. `item` is as for `preview`. Backslashes and quotes stay as they are, because escapes are
+    marked. */
+export function inline(item) {
+  const bytes = field(item, "value");
+  const isCut = bytes.length < item.size;
+  const parts = escaped(isCut ? wholeCharacters(bytes) : bytes).split(/(\\(?:x..|u\{\w+\}|.))/);
+  const shown = parts.map((part, at) => (at % 2 === 0 ? part : part === "\\\\" ? "\\" : h("mark", part)));
+  if (!bytes) return muted("empty");
+  return [h("code.name", h("bdi", { dir: "ltr" }, shown)), isCut && muted(` … of ${size(item.size)}`)];
+}
+
+/** Drops the last character of a value's beginning, if the cut has split it. */
+const wholeCharacters = (bytes) =>
+  toText(bytes) === null ? bytes.replace(/[\xc2-\xf4][\x80-\xbf]{0,2}$/, "") : bytes;
 
 /** Replaces invisible characters by marked escapes. */
 function marked(text) {

@@ -1,0 +1,131 @@
+"""A restore in the console writes the version that was the last, or was chosen, with all that it had."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.support.console import CHROMIUM, edit, press, put, save, shows, stored
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not CHROMIUM, reason="needs chromium")]
+
+
+def restore_the_first_version(page, key):
+    page.goto(f"#/key?key={key}")
+    press(page, "Earlier versions")
+    page.get_by_role("button", name="Version 1").click()
+    press(page, "Restore this version")
+
+
+@pytest.mark.parametrize("way", ["key", "folder"])
+def test_a_key_that_is_deleted_again_unseen_comes_back_with_its_last_value(page, api, way):
+    key = f"again-{way}/price"
+    put(api, key.encode(), b"10")
+    if way == "key":
+        page.goto(f"#/key?key={key}")
+        press(page, "Delete")
+        press(page, "Delete")
+    else:
+        page.goto(f"#/keys?prefix=again-{way}/")
+        press(page, "Delete folder")
+        press(page, "Delete 1 key")
+    shows(page, re.compile("was deleted|No key begins"))
+    page.goto(f"#/key?key={key}")
+    press(page, "Restore this version")
+    save(page)
+    edit(page, "20")
+    save(page)
+    page.goto("#/leases")
+    shows(page, "worker-1")
+    api("DELETE", f"/v1/kv/{key}")
+    page.goto(f"#/key?key={key}")
+    press(page, "Restore this version")
+    save(page)
+    assert stored(api, key.encode())["value"] == b"20"
+
+
+def test_a_delete_leads_to_the_restore_which_outlasts_a_reload(page, api):
+    put(api, b"oops", b"needed")
+    page.goto("#/key?key=oops")
+    press(page, "Delete")
+    press(page, "Delete")
+    shows(page, "This key was deleted")
+    page.reload()
+    press(page, "Restore this version")
+    save(page)
+    assert stored(api, b"oops")["value"] == b"needed"
+
+
+def test_a_chosen_version_does_not_outlive_its_key(page, api):
+    for value in (b"old", b"newer"):
+        put(api, b"reborn", value)
+    restore_the_first_version(page, "reborn")
+    press(page, "Cancel")
+    api("DELETE", "/v1/kv/reborn")
+    put(api, b"reborn", b"another")
+    expect(page.locator("pre")).to_have_text("another")
+
+
+def test_a_permanent_version_does_not_inherit_a_time_to_live_or_a_lease(page, api):
+    put(api, b"permanent", b"good")
+    api("PUT", "/v1/kv/permanent?ttl=3m&lease=worker-1", b"oops")
+    restore_the_first_version(page, "permanent")
+    expect(page.get_by_role("dialog")).to_contain_text("Leaseworker-1")
+    save(page)
+    item = stored(api, b"permanent")
+    assert (item["value"], item["ttl_ms"], item["lease"]) == (b"good", None, None)
+
+
+def test_a_version_keeps_its_time_to_live_and_lease_also_after_a_lost_race(page, api):
+    api("PUT", "/v1/kv/leased?ttl=1h&lease=worker-2", b"good", "text/plain")
+    put(api, b"leased", b"oops")
+    restore_the_first_version(page, "leased")
+    revision = api("PUT", "/v1/kv/leased?ttl=5h&lease=worker-1", b"theirs")["revision"]
+    press(page, "Save")
+    press(page, f"Replace revision {revision}")
+    expect(page.get_by_role("dialog")).to_have_count(0)
+    item = stored(api, b"leased")
+    assert (item["value"], item["lease"]) == (b"good", "worker-2")
+    assert 0 < item["ttl_ms"] <= 3_600_000
+
+
+def test_a_version_whose_time_and_lease_have_ended_needs_new_ones(page, api):
+    api("POST", "/v1/leases", {"id": "ended", "ttl": "1h"})
+    versions = [{"value": "good", "ttl": "100ms", "lease": "ended"}, {"value": "oops"}]
+    api("POST", "/v1/batch", {"ops": [{"op": "put", "key": "stale", **each} for each in versions]})
+    api("DELETE", "/v1/leases/ended")
+    restore_the_first_version(page, "stale")
+    press(page, "Save")
+    dialog, replace = page.get_by_role("dialog"), page.get_by_role("button", name="Replace revision")
+    expect(dialog).to_contain_text("This version has expired")
+    page.get_by_label("Time to live").fill("0")
+    replace.click()
+    expect(dialog).to_contain_text("must be from 100 milliseconds to 3,650 days")
+    page.get_by_label("Time to live").fill("2 hours")
+    press(page, "Save")
+    expect(dialog).to_contain_text("there is no such lease")
+    page.get_by_label("Lease", exact=True).fill("")
+    save(page)
+    item = stored(api, b"stale")
+    assert item["value"] == b"good"
+    assert 3_600_000 < item["ttl_ms"] <= 7_200_000
+
+
+def test_the_list_of_versions_says_where_it_ends(page, api):
+    api("POST", "/v1/batch", {"ops": [{"op": "put", "key": "often", "value": ""}] * 52})
+    page.goto("#/key?key=often")
+    for count in range(1, 50, 5):
+        expect(page.locator(".versions li")).to_have_count(count)
+        press(page, "Earlier versions")
+    shows(page, "only the newest 50 versions")
+    expect(page.locator(".versions li")).to_have_count(50)
+
+
+def test_a_cluster_that_cannot_find_deletions_yet_says_so(page):
+    refusal = {"status": 501, "code": "unsupported", "detail": "finding a deleted key needs feature level 9"}
+    page.route("**/v1/deletion?*", lambda route: route.fulfill(status=501, json=refusal))
+    page.goto("#/key?key=never")
+    shows(page, "This key does not exist, and finding a deleted key needs feature level 9.")
+    shows(page, "Live")
