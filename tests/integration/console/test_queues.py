@@ -15,10 +15,10 @@ def test_a_long_job_is_marked_as_cut_and_can_be_read_whole_and_so_can_its_error(
     bury(api, "long", value, error)
     page.goto("#/queue?name=long&dead=1")
     cells = page.locator("tbody").get_by_role("cell")
-    expect(cells.nth(1)).to_have_text("x" + "é" * 99 + "… Show all 1.8 KiB")
+    expect(cells.nth(1)).to_have_text("x" + "é" * 99 + " … of 1.8 KiB Show all")
     expect(cells.nth(3)).to_have_text(error)
     expect(page.locator(".folded")).to_have_count(0)
-    press(page, "Show all 1.8 KiB")
+    press(page, "Show all")
     expect(page.get_by_role("dialog").locator("pre")).to_have_text(value)
 
 

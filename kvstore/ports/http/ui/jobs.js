@@ -5,7 +5,7 @@ import { INVISIBLE, escapeCharacter, field, toText } from "./bytes.js";
 import { command } from "./commands.js";
 import { h, patch } from "./dom.js";
 import { count, duration, plural } from "./format.js";
-import { excerpt, refreshed, whyEmpty } from "./lists.js";
+import { excerpt, left, refreshed, whyEmpty } from "./lists.js";
 import * as parts from "./parts.js";
 
 const { address, button, confirm, heading, muted, pager, table } = parts;
@@ -20,7 +20,7 @@ const errorOf = (job) => (job.error ? job.error.split("\n").map(lineOf) : muted(
 const STATES = {
   waiting: { tab: "Waiting", noun: "waiting job", column: "Last error", cell: errorOf },
   running: { tab: "Running", noun: "running job", column: "#Running for", cell: (job) => duration(job.age_ms) },
-  delayed: { tab: "Delayed", noun: "delayed job", column: "#Due in", cell: (job) => duration(job.due_in_ms) },
+  delayed: { tab: "Delayed", noun: "delayed job", column: "#Due in", cell: (job) => left(job.due_in_ms) },
   dead: { tab: "Dead letters", noun: "dead letter", column: "Last error", cell: errorOf },
 };
 

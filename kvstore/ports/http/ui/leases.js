@@ -6,7 +6,7 @@ import { command } from "./commands.js";
 import { h, patch } from "./dom.js";
 import { duration } from "./format.js";
 import { isLimited, mayChange } from "./grants.js";
-import { whyEmpty } from "./lists.js";
+import { left, whyEmpty } from "./lists.js";
 import { poll } from "./live.js";
 import * as parts from "./parts.js";
 
@@ -15,7 +15,7 @@ const EVERY_MS = 5000;
 const ROWS_MAX = 100;
 
 const remaining = (each) =>
-  h("span.meter", h("progress", { value: each.remaining_ms, max: each.ttl_ms }), duration(each.remaining_ms));
+  h("span.meter", h("progress", { value: each.remaining_ms, max: each.ttl_ms }), left(each.remaining_ms));
 
 export function leases(page) {
   const listing = h("section.card");

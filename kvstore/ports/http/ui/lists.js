@@ -1,10 +1,9 @@
 // What the lists of queues, locks, leases, tokens and documents share.
 
 import { h } from "./dom.js";
-import { size } from "./format.js";
 import { poll } from "./live.js";
-import { button, closer, dialog, name } from "./parts.js";
-import { viewer } from "./value.js";
+import { button, closer, countdown, dialog, name } from "./parts.js";
+import { inline, viewer } from "./value.js";
 
 const EXCERPT_BYTES_MAX = 200;
 
@@ -28,6 +27,9 @@ export function whyEmpty(page, next, noun, none) {
   return prefix ? [`No ${noun} begins with `, name(prefix), "."] : none;
 }
 
+/** A time that was `ms` when it was read just now. It counts down. */
+export const left = (ms) => countdown({ expiresAt: Date.now() + ms });
+
 /** Names the nodes that a report lacks. */
 export function unanswered(nodes) {
   const text = `Not included, because they did not answer: ${nodes.join(", ")}.`;
@@ -36,18 +38,16 @@ export function unanswered(nodes) {
 
 /** A value in a cell. Of a long one it has the beginning, and a button that shows all of it under `title`. */
 export function excerpt(bytes, title) {
-  if (bytes.length <= EXCERPT_BYTES_MAX) return name(bytes, Infinity);
-  // The cut may split a character.
-  const beginning = bytes.slice(0, EXCERPT_BYTES_MAX).replace(/[\xc2-\xf4][\x80-\xbf]{0,2}$/, "");
+  const beginning = inline({ value_b64: btoa(bytes.slice(0, EXCERPT_BYTES_MAX)), size: bytes.length });
   const open = () => {
     const { element, show } = viewer();
     show(bytes);
     inspect(title, element);
   };
-  return [name(beginning, Infinity), "… ", button(`Show all ${size(bytes.length)}`, open, "link")];
+  return [beginning, bytes.length > EXCERPT_BYTES_MAX && [" ", button("Show all", open, "link")]];
 }
 
 /** Opens a dialog that only shows something. */
 export function inspect(title, content) {
-  dialog(title, h("div.stack.inspection", content, h("div.actions", closer("Close", { autofocus: true }))));
+  dialog(title, h("div.stack.whole", content, h("div.actions", closer("Close", { autofocus: true }))));
 }

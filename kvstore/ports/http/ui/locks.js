@@ -6,7 +6,7 @@ import { command } from "./commands.js";
 import { h, patch } from "./dom.js";
 import { count, duration } from "./format.js";
 import { isLimited } from "./grants.js";
-import { excerpt, inspect, refreshed, whyEmpty } from "./lists.js";
+import { excerpt, inspect, left, refreshed, whyEmpty } from "./lists.js";
 import * as parts from "./parts.js";
 
 const { address, button, heading, muted, pager, prefixForm, table, unfolding } = parts;
@@ -72,7 +72,7 @@ function rowsOf(kind, state, refresh) {
     valueOf(holder),
     holder.fence,
     duration(holder.held_ms),
-    duration(holder.ttl_ms),
+    holder.ttl_ms === null ? "–" : left(holder.ttl_ms),
     at === 0 && waitersOf(kind, state),
     ...(isLimited() ? [] : [freeButton(kind, name, holder, refresh)]),
   ]);

@@ -5,7 +5,7 @@ import { fromText } from "./bytes.js";
 import { command } from "./commands.js";
 import { h, patch } from "./dom.js";
 import { count, duration } from "./format.js";
-import { refreshed, whyEmpty } from "./lists.js";
+import { left, refreshed, whyEmpty } from "./lists.js";
 import { poll } from "./live.js";
 import * as parts from "./parts.js";
 
@@ -79,7 +79,7 @@ function scheduleRow({ queue, name, every_ms: everyMs, cron, timezone, due_in_ms
   const due =
     dueMs < -OVERDUE_MS
       ? badge("bad", `overdue by ${duration(-dueMs)}`)
-      : muted(dueMs > 0 ? `in ${duration(dueMs)}` : "now");
+      : muted(dueMs > 0 ? ["in ", left(dueMs)] : "now");
   return [
     link(queue, { waiting: "1" }),
     parts.unfolding(name),
