@@ -29,6 +29,8 @@ BUGS = {
     "role_changes_in_the_next_pass": ("late bursts", "lags behind its core"),
     "watches_without_reserve": ("greed", "locked out"),
     "scan_keeps_its_permit": ("greed", "stands still"),
+    "any_fence_frees": ("freeing", "ended twice|nobody freed"),
+    "every_worker_puts_the_slot": ("schedules", "was put twice"),
     "restart_starts_conversion": ("conversion", "a restart starts"),
     "can_stop_ignores_full_disks": ("full stop", "stopped taking writes"),
     "switchover_to_full_standby": ("mirror", "not exactly one site"),

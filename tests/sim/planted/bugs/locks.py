@@ -88,6 +88,19 @@ def permits_of_the_latest_caller() -> Iterator[None]:
 
 @planted(
     44,
+    "an administrator's stale fence frees the present holder",
+    shown_by="tests/sim/stories/apps/test_freeing_locks.py::"
+    "test_a_stale_fence_frees_nothing_and_a_retry_gets_the_first_answer",
+    sign="a wrong fence",
+)
+def any_fence_frees() -> Iterator[None]:
+    holder_with = Queue.holder_with
+    with patch.object(Queue, "holder_with", lambda queue, fence: holder_with(queue, queue.fence())):
+        yield
+
+
+@planted(
+    44,
     "a waiter for an etcd lock shares a read of the queue that is already under way",
     shown_by="tests/unit/ports/etcd/test_queues.py::test_a_waiter_does_not_share_a_read_that_began_before_it_came",
     sign="did not find itself",

@@ -37,6 +37,7 @@ from tests.sim.runs.scenario import (
     small_splits,
 )
 from tests.sim.runs.together import conditions, haste, people, switchover, work
+from tests.sim.runs.together.freeing import Freeing
 from tests.sim.runs.together.greed import Greed
 from tests.sim.runs.together.harm import COLD, NoHarm
 from tests.sim.runs.together.holding import Holding
@@ -45,6 +46,7 @@ from tests.sim.runs.together.mending import MEND_S, Mending
 from tests.sim.runs.together.overwriting import Overwriting
 from tests.sim.runs.together.part import Part
 from tests.sim.runs.together.progress import BULK, PROGRESS_S, Progress
+from tests.sim.runs.together.scheduling import Scheduling
 from tests.sim.runs.together.site import Site
 from tests.sim.runs.together.trimming import Trimming
 from tests.sim.runs.together.tunnel import Tunnel
@@ -84,6 +86,8 @@ PARTS: dict[str, type[Part]] = {
     "queues": people.Queues,
     "scans": people.Scans,
     "holding": Holding,
+    "freeing": Freeing,
+    "schedules": Scheduling,
     "greed": Greed,
     "tunnel": Tunnel,
     "stop": people.Stop,

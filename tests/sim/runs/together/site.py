@@ -53,6 +53,11 @@ class Site:
 
     def ask(self, method: str, target: str, content: object = b"", via: str = "") -> Response | None:
         """One request, by default to any running node. None unless it succeeds."""
+        response = self.response_to(method, target, content, via)
+        return response if response is not None and response.status < 300 else None
+
+    def response_to(self, method: str, target: str, content: object = b"", via: str = "") -> Response | None:
+        """Like `ask`, but returns errors too."""
         self.asked[target] += 1
         answer = Future()
         headers = {"Content-Type": "application/json", "KV-Timeout": f"{ANSWER_S:.0f}s"}
@@ -63,7 +68,7 @@ class Site:
             return response
         assert response.status not in (405, 415, 500), f"{method} {target}: {response.body}"
         self.world.note(f"{method} {target}: {response.body}")
-        return None
+        return response
 
     def json(self, method: str, target: str, content: object = b"") -> dict[str, Any]:
         """Empty unless the request succeeds."""

@@ -73,12 +73,8 @@ def test_a_stale_fence_frees_nothing_and_a_retry_gets_the_first_answer() -> None
     script = started()
     ann, bob = ask_for(script, "ann"), ask_for(script, "bob")
     fence, once = granted(ann)["fence"], {"Idempotency-Key": "once"}
-    assert [free(script, fence + 1), free(script, 0), script.ask(N1, "DELETE", PATH).status] == [
-        412,
-        400,
-        400,
-    ]
-    assert not bob.is_done, "a wrong fence has freed the lock"
+    assert (free(script, fence + 1), bob.is_done) == (412, False), "a wrong fence has freed the lock"
+    assert (free(script, 0), script.ask(N1, "DELETE", PATH).status) == (400, 400)
     assert [free(script, fence, at=at, **once) for at in (N3, N2)] == [200, 200]
     assert (free(script, fence), shown(script)["value"]) == (412, "bob")
     assert [free(script, granted(bob)["fence"]) for _ in range(2)] == [200, 412]
