@@ -10,9 +10,11 @@ import pytest
 
 from kvstore.cli.global_settings import Settings
 from kvstore.core.wire.peer import Measures
+from kvstore.ports.redis.engine.layout import key_of
 from kvstore.service.cluster import quotas
 from kvstore.service.diagnosis.disks import disk_uses
 from kvstore.store.quotas import use
+from kvstore.store.redis.space import prefix_of
 from kvstore.types import NodeId
 from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster
@@ -76,6 +78,13 @@ def test_set_keeps_what_is_not_named_and_none_removes_a_limit(run: Run) -> None:
     assert changed("--redis", "0", "--bytes", "9") == (None, 9, 0)
     assert changed("--bytes", "none") == (None, None, 0)
     assert "kvctl quota rm" in run("quota", "set", "q", "--keys", "none").stderr
+
+
+def test_usage_names_the_prefixes_within_a_redis_database(run: Run, cluster: LiveCluster) -> None:
+    cluster.fill({prefix_of(2) + key_of(name): b"\0v" for name in (b"acme:1", b"acme:2", b"plain")})
+    lines = run("quota", "usage", "--redis", "2").stdout.splitlines()
+    assert [(line.split()[0], line.split()[-1]) for line in lines[1:3]] == [("acme:", "2"), ("(no", "1")]
+    assert run("quota", "usage", "--redis", "2", "--etcd").exit_code == 2
 
 
 def test_usage_has_a_row_for_each_queue(run: Run) -> None:
