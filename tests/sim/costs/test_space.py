@@ -132,6 +132,9 @@ ROWS = {
         "lease_grant that expires": lambda h: h.fill(lease=h("lease_grant", body={"ttl": "1s"})["lease"]),
         "lock that expires": lambda h: h.claims("lock", "1s"),
         "unlock": lambda h: [h("unlock", *each) for each in h.claims("lock")],
+        "lock_free": lambda h: [
+            h("lock_free", name, fence=h("lock_holder", name)["fence"]) for name, _ in h.claims("lock")
+        ],
         "resign": lambda h: [h("resign", *each) for each in h.claims("campaign")],
         "queue_ack": lambda h: [h("queue_ack", "q", token) for token in h.jobs()],
         "queue_turn": lambda h: h("queue_turn", "q", body=HOUR | {"ack": h.jobs()}),

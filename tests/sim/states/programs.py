@@ -297,7 +297,7 @@ ROWS = {
         **methods("Client.get leader queues schedules", KV, KEY),
         **methods("Client.lease_info", KV, lambda p: p.lease().id),
         **methods("Typed.get", typed, KEY),
-        **methods("Lock.locked", Program.lock),
+        **methods("Lock.locked info", Program.lock),
         **methods("Queue.length info peek waiting running delayed dead_letters", Program.queue),
         **methods("NearCache.get", Program.near, KEY),
         **methods("NearCache.get_many", Program.near, lambda p: [p.key()]),
@@ -385,6 +385,7 @@ EXEMPT = {
     "Client.from_env Client.batch Client.txn Client.watch Client.lock Client.queue Client.typed "
     "Client.namespace Limiter.start": "they make or start objects that have rows",
     "Client.fetch Batch.add Batch.settle Transaction.commit Lock.release": "they send what other rows send",
+    "Lock.free": "it only sends `lock_free`",
     "Queue.schedule": "it sends `schedule_put`, and repeats it in the background if the store refuses writes",
     "Client.close Watch.close Live.close Limiter.close NearCache.close Experiments.close Queue.stop "
     "Typed.encode Typed.decode Limiter.check_here NearCache.peek NearCache.clear override_flags": "they "

@@ -337,8 +337,8 @@ def _hide_overdue_holders(patch: pytest.MonkeyPatch) -> None:
 
         def filtered(found: Any, error: BaseException | None) -> None:
             assert done is not None
-            held = found.value if call.query.NAME == "holder" else None
-            if held and held.due_ms <= replica.known_clock_ms:
+            held = found.value if call.query.NAME == "lock_queue" else None
+            if held and held.holders[0].due_ms <= replica.known_clock_ms:
                 found = ReadAnswer(found.shard, None, found.clock_ms, found.staleness_s)
             done(found, error)
 
