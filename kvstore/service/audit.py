@@ -67,7 +67,7 @@ async def recent_lines(
         for node, it in sorted(lines, key=lambda each: each[1].time_ms)[-limit:]
     ]
     missing = replies.keys() - reported.keys()
-    uptimes_s = {node: reply.uptime_s for node, reply in reported.items()}
+    uptimes_s: dict[str, int] = {node: reply.uptime_s for node, reply in reported.items()}
     return RecentAudit(rows, sorted(missing), uptimes_s, len(lines) > limit)
 
 

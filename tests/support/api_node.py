@@ -48,6 +48,7 @@ from kvstore.node.replication.calls import (
 )
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.telemetry.activity import Activity
+from kvstore.node.telemetry.rejections import Rejections
 from kvstore.node.watch import Watches
 from kvstore.server.assembly import build_api
 from kvstore.service.backend import Backend
@@ -403,6 +404,7 @@ class StubCluster:
         self.records: dict[NodeId, NodeRecord] = {}
         self.guards: dict[NodeId, bool | None] = {}
         self.activity = Activity(lambda: 0.0)
+        self.rejections = Rejections(lambda: 0.0)
         self.change_readers = Mock(ChangeReaders, **{"lags_s.return_value": {}})
 
     def usage(self) -> None:
