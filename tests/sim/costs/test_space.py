@@ -135,6 +135,9 @@ ROWS = {
         "lock_free": lambda h: [
             h("lock_free", name, fence=h("lock_holder", name)["fence"]) for name, _ in h.claims("lock")
         ],
+        "election_free": lambda h: [
+            h("election_free", name, fence=h("election", name)["fence"]) for name, _ in h.claims("campaign")
+        ],
         "resign": lambda h: [h("resign", *each) for each in h.claims("campaign")],
         "queue_ack": lambda h: [h("queue_ack", "q", token) for token in h.jobs()],
         "queue_turn": lambda h: h("queue_turn", "q", body=HOUR | {"ack": h.jobs()}),

@@ -98,11 +98,11 @@ ROWS = {
         "batch": lambda h: h("batch", body={"ops": h.ops("put", value="longer")}),
         "put, with a marker": lambda h: h("put", h.name, body="v", marker=f"0:{h.name}m"),
         "txn": lambda h: h("txn", body={"then": h.ops("put", value="longer")}),
+        "schedule_put": lambda h: h("schedule_put", h.name, "s", body=SCHEDULE),
         "queue_put_many": lambda h: h("queue_put_many", h.name, body={"items": [{"value": "v"}]}),
     },
     CLAIMS: {
         "lease_grant": lambda h: h("lease_grant", body=HOUR),
-        "schedule_put": lambda h: h("schedule_put", h.name, "s", body=SCHEDULE),
         "limit_check": lambda h: h("limit_check", body=h.limited()),
         "limit_allowance": lambda h: h("limit_allowance", body=h.limited() | {"policy": h.name, "wanted": 5}),
         **each("lock campaign", lambda h, name: h(name, h.name, body=CLAIM)),

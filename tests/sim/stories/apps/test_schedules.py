@@ -125,7 +125,7 @@ def test_a_slot_that_a_quota_refuses_stays_due():
     mail.run(3.0)
     [other], first_slot = mail.fill("a"), declare(mail)["next_slot"]
     mail.run(3.0)
-    assert [declare(mail)[field] for field in ("code", "schedule_exists")] == ["quota-exceeded", True]
+    assert declare(mail).items() >= {"code": "quota-exceeded", "schedule_exists": True}.items()
     assert listed(mail)["schedules"][0]["due_in_ms"] < -1000, "a slot is settled without its job"
     mail.post(f"cancel?id={other['id']}")
     mail.run(3.0)
@@ -146,7 +146,7 @@ def test_a_quota_counts_the_schedules_of_its_queues(scope):
     create("before"), create("free", "other"), mail.fill("a")
     mail.ask(N1, "PUT", "/v1/quotas/mail", json.dumps(scope | {"max_keys": 3}).encode())
     assert (used_keys(), "next_slot" in create("after"), used_keys()) == (2, True, 3)
-    assert [create("over")[field] for field in ("code", "schedule_exists")] == ["quota-exceeded", False]
+    assert create("over").items() >= {"code": "quota-exceeded", "schedule_exists": False}.items()
     assert all("next_slot" in each for each in (create("after"), create("more", "other")))
     mail.ask(N1, "DELETE", "/v1/schedules/mail/before")
     assert (used_keys(), "next_slot" in create("over")) == (2, True)
