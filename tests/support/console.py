@@ -39,6 +39,8 @@ PAGES = {
     "tokens": "billing",
     "activity": "Hot keys",
     "queues": "invoices",
+    "queue?name=invoices&waiting=1": "1001",
+    "activity?usage=keys": "config/",
     "audit?match=banner": "experiment set",
 }
 """The address of each page, and a text that it shows once it has loaded what `furnish` wrote."""

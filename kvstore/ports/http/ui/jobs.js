@@ -21,7 +21,7 @@ const STATES = {
   waiting: { tab: "Waiting", noun: "waiting job", column: "Last error", cell: errorOf },
   running: { tab: "Running", noun: "running job", column: "#Running for", cell: (job) => duration(job.age_ms) },
   delayed: { tab: "Delayed", noun: "delayed job", column: "#Due in", cell: (job) => left(job.due_in_ms) },
-  dead: { tab: "Dead letters", noun: "dead letter", column: "Last error", cell: errorOf },
+  dead: { tab: "Dead", noun: "dead letter", column: "Last error", cell: errorOf },
 };
 
 export function queue(page) {

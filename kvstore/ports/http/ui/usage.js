@@ -42,7 +42,7 @@ export function usage(page) {
 function groupOf(group, shownSpace, shownPrefix) {
   const { space, database } = group;
   const prefix = field(group, "prefix");
-  if (space === "queue") return [muted("queues "), prefix && name(prefix)];
+  if (space === "queue") return [muted("queue "), prefix && name(prefix)];
   if (space === shownSpace && prefix === shownPrefix) return muted("keys without a longer prefix");
   const label = space === shownSpace ? "" : space === "redis" ? `Redis ${database} ` : `${space} `;
   return usageLink([label, prefix && name(prefix)], space, prefix, database);
