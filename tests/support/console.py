@@ -10,13 +10,16 @@ import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
+from re import Pattern
 from typing import Any
+from urllib.parse import quote
 
 import redis
-from playwright.sync_api import Browser, sync_playwright
+from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 CHROMIUM = shutil.which("chromium-headless-shell") or shutil.which("chromium")
 """The shell has the same engine, and takes a third of the processor time."""
+MARKUP = "<img src=x onerror=document.title='run'><script>document.title='run'</script>"
 PAGES = {
     "overview": "Healthy",
     "keys": "config/",
@@ -36,7 +39,9 @@ PAGES = {
     "tokens": "billing",
     "activity": "Hot keys",
     "queues": "invoices",
-    "audit": "experiment set",
+    "queue?name=invoices&waiting=1": "1001",
+    "activity?usage=keys": "config/",
+    "audit?match=banner": "experiment set",
 }
 """The address of each page, and a text that it shows once it has loaded what `furnish` wrote."""
 
@@ -72,7 +77,58 @@ class Api:
             raise
 
 
+def shows(page: Page, text: str | Pattern[str]) -> None:
+    expect(page.locator("main")).to_contain_text(text)
+
+
+def press(page: Page, name: str) -> None:
+    page.get_by_role("button", name=name, exact=True).last.click()
+
+
+def put(api: Api, key: bytes, value: bytes) -> int:
+    op = {
+        "op": "put",
+        "key_b64": base64.b64encode(key).decode(),
+        "value_b64": base64.b64encode(value).decode(),
+    }
+    return api("POST", "/v1/batch", {"ops": [op]})["results"][0]["revision"]
+
+
+def stored(api: Api, key: bytes) -> dict[str, Any] | None:
+    """The key's item, with its value as bytes; None if it is absent."""
+    [item] = api("POST", "/v1/batch", {"ops": [{"op": "get", "key_b64": base64.b64encode(key).decode()}]})[
+        "results"
+    ]
+    if item["status"] == 404:
+        return None
+    return item | {
+        "value": item["value"].encode() if "value" in item else base64.b64decode(item["value_b64"])
+    }
+
+
+def edit(page: Page, text: str) -> None:
+    press(page, "Edit")
+    page.get_by_role("textbox", name="Value").fill(text)
+
+
+def save(page: Page) -> None:
+    press(page, "Save")
+    expect(page.get_by_role("dialog")).to_have_count(0)
+
+
 LONG_NAME = "reports/" + "-".join(["quarterly-sales-by-region"] * 12) + ".csv"
+
+
+def row_with(within: Page | Locator, text: str) -> Locator:
+    return within.get_by_role("row").filter(has_text=text)
+
+
+def bury(api: Api, queue: str, value: str, error: str = "failed") -> None:
+    """Add a dead letter to a queue in which no job waits."""
+    path = f"/v1/queues/{quote(queue, safe='')}"
+    api("POST", f"{path}/items", value.encode())
+    token = api("POST", f"{path}/take?max_deliveries=1")["token"]
+    api("POST", f"{path}/{token}/release?error={quote(error, safe='')}")
 
 
 def furnish_redis(url: str) -> None:

@@ -150,7 +150,7 @@ def repeated(items, count):
 # ---- requests that leave the large values as they are
 
 
-@CASES.add("get", "put", "delete", "incr", "touch", "explain")
+@CASES.add("get", "put", "delete", "incr", "touch", "explain", "deletion")
 def one_key(http):
     key = "k" * LIMITS.key_bytes_max
     for _ in range(2):
@@ -161,6 +161,7 @@ def one_key(http):
     with http.open("incr", key, op="incr") as response:
         assert json.load(response)["code"] == "not-a-number"
     assert http("delete", key, prev=1)["deleted"] == 1
+    assert http("deletion", key=key)["revision"] > revision
 
 
 @CASES.add("scan")
@@ -457,6 +458,7 @@ def redis_keys(http):
         assert len(http("redis_keys", 15, match="*?" * 3 + "*" * 1000)["items"]) == 3
         for key in ("string", "stream", "list"):
             assert http("redis_value", 15, key=key)["type"] == key
+            assert http("redis_value", 15, key=key, member=0)["type"] == key
         client.delete("string", "stream", "list")
 
 
@@ -513,6 +515,7 @@ def schedules(http):
         http("schedule_delete", queue, name)
 
 
+@CASES.add("lock_free", "election_free")
 @CASES.add(
     "lock", "lock_holder", "lock_keepalive", "unlock", "campaign", "election", "election_keepalive", "resign"
 )
@@ -528,9 +531,12 @@ def locks_and_elections(http):
         http(leave, name, token)
     permit = {"ttl": "1h", "permits": locks.PERMITS_MAX, "value": "\0" * locks.VALUE_BYTES_MAX}
     tokens = [http("lock", name, body=permit)["token"] for _ in range(locks.PERMITS_MAX)]
-    assert len(http("lock_holder", name)["holders"]) == len(tokens)
-    for token in tokens:
+    holders = http("lock_holder", name, waiters=1000)["holders"]
+    assert len(holders) == len(tokens)
+    http("lock_free", name, fence=holders[-1]["fence"])
+    for token in tokens[:-1]:
         http("unlock", name, token)
+    http("election_free", name, fence=http("campaign", name, body={"ttl": "1h", "value": "v"})["fence"])
 
 
 def document_count(http):

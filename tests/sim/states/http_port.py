@@ -45,6 +45,7 @@ ROWS = {
     },
     READS: {
         "get": lambda h: h("get", h.key()),
+        "deletion": lambda h: h("deletion", key=h.name),
         "batch that reads": lambda h: h("batch", body={"ops": h.ops("get")}),
         "lease_get": lambda h: h("lease_get", h.lease()),
         "lock_holder": lambda h: h("lock_holder", h.held("lock")[0]),
@@ -85,6 +86,8 @@ ROWS = {
         ),
         **each("lease_keepalive lease_revoke", lambda h, name: h(name, h.lease())),
         **each("lock_keepalive unlock", lambda h, name: h(name, *h.held("lock"))),
+        "lock_free": lambda h: h("lock_free", h.name, fence=h.fence("lock")),
+        "election_free": lambda h: h("election_free", h.name, fence=h.fence("campaign")),
         **each("election_keepalive resign", lambda h, name: h(name, *h.held("campaign"))),
         **each("queue_take queue_retry queue_discard queue_delete", lambda h, name: h(name, h.queue())),
         **each("queue_ack queue_release queue_keepalive", lambda h, name: h(name, h.name, h.job()["token"])),
@@ -96,11 +99,11 @@ ROWS = {
         "batch": lambda h: h("batch", body={"ops": h.ops("put", value="longer")}),
         "put, with a marker": lambda h: h("put", h.name, body="v", marker=f"0:{h.name}m"),
         "txn": lambda h: h("txn", body={"then": h.ops("put", value="longer")}),
+        "schedule_put": lambda h: h("schedule_put", h.name, "s", body=SCHEDULE),
         "queue_put_many": lambda h: h("queue_put_many", h.name, body={"items": [{"value": "v"}]}),
     },
     CLAIMS: {
         "lease_grant": lambda h: h("lease_grant", body=HOUR),
-        "schedule_put": lambda h: h("schedule_put", h.name, "s", body=SCHEDULE),
         "limit_check": lambda h: h("limit_check", body=h.limited()),
         "limit_allowance": lambda h: h("limit_allowance", body=h.limited() | {"policy": h.name, "wanted": 5}),
         **each("lock campaign", lambda h, name: h(name, h.name, body=CLAIM)),
@@ -158,6 +161,9 @@ class Caller(PortCaller):
 
     def held(self, take):
         return self.name, self.do(take, self.name, body=CLAIM)["token"]
+
+    def fence(self, take):
+        return self.do(take, self.name, body=CLAIM)["fence"]
 
     def queue(self):
         self.do("queue_put", self.name)
