@@ -7,23 +7,25 @@ A semaphore is a lock whose acquires have the argument `permits`. At most that m
 | acquire | `{"ttl_s"}`, `"is_final"`: no other client competes | `{"token", "fence"}`; None: lost again |
 | keepalive | `{"token"}` | `{"is_held"}` |
 | release | `{"token"}` | `{"is_released"}` |
+| free | `{"fence"}` | a conflict if no holder has that fence |
 | holder | | `{"fence"}`, of a semaphore also all `"fences"`; None: the lock is free |
 
 The holder is known only part of the time. A client certainly holds the lock from the return of its acquire
-until it sends a release, or until the TTL has passed since it *sent* its last successful request. The store
-may let it hold the lock longer, never shorter.
+until it sends a release, somebody asks to free its fence, or the TTL has passed since it *sent* its last
+successful request. The store may let it hold the lock longer, never shorter.
 """
 
 from __future__ import annotations
 
 import bisect
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from chaos.history import Operation
 
-KINDS = frozenset({"acquire", "keepalive", "release", "holder"})
+KINDS = frozenset({"acquire", "keepalive", "release", "free", "holder"})
 
 DRIFT = 0.05
 """Fraction by which the store's clocks may run faster than the clients'."""
@@ -38,6 +40,9 @@ class Hold:
     acquired: float
     until: float
     """The lock is certainly held before this time."""
+    free_asked: float = math.inf
+    freed: float = math.inf
+    """The lock is certainly lost after this time, because freeing it has succeeded."""
 
 
 def check_locks(history: Iterable[Operation]) -> list[str]:
@@ -66,6 +71,7 @@ def _faults(operations: Sequence[Operation]) -> list[str]:
         for operation in operations
         if operation.kind == "acquire" and operation.outcome == "ok" and operation.result is not None
     }
+    _note_frees(operations, holds.values())
     for operation in sorted(operations, key=lambda each: each.invoked):
         if operation.kind in ("keepalive", "release"):
             faults += _follow(operation, holds, ttl_of)
@@ -90,12 +96,24 @@ def _end(operation: Operation) -> float:
     return float("inf") if operation.returned is None else operation.returned
 
 
+def _note_frees(operations: Sequence[Operation], holds: Iterable[Hold]) -> None:
+    by_fence = {hold.fence: hold for hold in holds}
+    for operation in operations:
+        if operation.kind == "free" and (hold := by_fence.get(operation.argument["fence"])):
+            hold.free_asked = min(hold.free_asked, operation.invoked)
+            hold.until = min(hold.until, hold.free_asked)
+            if operation.outcome == "ok":
+                hold.freed = min(hold.freed, _end(operation))
+
+
 def _follow(operation: Operation, holds: dict[str, Hold], ttl_of: dict[str, float]) -> list[str]:
     """Update a hold with a keepalive or release. The operations of one client are sequential."""
     token = operation.argument["token"]
     hold = holds.get(token)
     if hold is None:
         return [f"a token from nowhere: {token}"]
+    if operation.invoked > hold.freed and operation.outcome == "ok" and any(operation.result.values()):
+        return [f"fence {hold.fence} was freed by {hold.freed:.3f}, and its holder is not told"]
     if operation.outcome == "ok" and operation.kind == "keepalive" and not operation.result["is_held"]:
         until, hold.until = hold.until, min(hold.until, operation.invoked)
         if _end(operation) < until:
@@ -106,7 +124,7 @@ def _follow(operation: Operation, holds: dict[str, Hold], ttl_of: dict[str, floa
         if is_refused and _end(operation) < until:
             return [f"fence {hold.fence} was lost by {_end(operation):.3f}, it lasts until {until:.3f}"]
     elif operation.outcome == "ok":
-        hold.until = max(hold.until, operation.invoked + ttl_of[token] * (1 - DRIFT))
+        hold.until = min(hold.free_asked, max(hold.until, operation.invoked + ttl_of[token] * (1 - DRIFT)))
     return []
 
 

@@ -96,6 +96,11 @@ async def release(caller: Caller, name: str, token: str) -> Operation:
     )
 
 
+async def free(caller: Caller, name: str, fence: int) -> Operation:
+    target = f"{_path(name)}?fence={fence}"
+    return await caller.call("free", name, {"fence": fence}, "DELETE", target, lambda _: None)
+
+
 async def look(caller: Caller, name: str) -> Operation:
     return await caller.call("holder", name, None, "GET", _path(name), _seen, is_write=False)
 

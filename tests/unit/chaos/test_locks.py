@@ -28,6 +28,10 @@ def release(invoked: float, returned: float, fence: int, *, is_released: bool = 
     return op("release", invoked, returned, {"token": f"t{fence}"}, {"is_released": is_released})
 
 
+def free(invoked: float, returned: float, fence: int, outcome: str = "ok") -> Operation:
+    return op("free", invoked, returned, {"fence": fence}, None, outcome)
+
+
 def look(invoked: float, returned: float, fence: int) -> Operation:
     return op("holder", invoked, returned, None, {"fence": fence} if fence else None)
 
@@ -37,6 +41,7 @@ def final(outcome: str) -> Operation:
 
 
 RIGHT = {
+    "freed": [acquire(0, 1, 5), keep(2, 3, 5), free(2, 4, 5), acquire(1, 3, 9), keep(5, 6, 5, is_held=False)],
     "one after the other": [acquire(0, 1, 5), release(2, 3, 5), acquire(1, 2.5, 9)],
     "taken when it had run out": [acquire(0, 1, 5), acquire(2, 9.8, 9)],
     "kept, then lost late": [
@@ -83,6 +88,12 @@ def test_what_is_wrong_is_found(name: str) -> None:
     faults = check_locks(history)
     assert faults
     assert words in " ".join(faults)
+
+
+def test_freeing_ends_exactly_the_hold_with_its_fence() -> None:
+    [untold] = check_locks([acquire(0, 1, 5), free(2, 3, 5), release(4, 5, 5)])
+    [other] = check_locks([acquire(0, 1, 5), free(2, 3, 4), keep(4, 5, 5, is_held=False)])
+    assert ("is not told" in untold, "fence 5 was lost" in other) == (True, True)
 
 
 def test_a_semaphore_may_have_as_many_holders_as_permits_and_shows_them_all() -> None:
