@@ -158,6 +158,7 @@ ON_LEASE: dict[str, Call] = {
 }
 CASES: dict[str, Case] = {
     "keys.get_then": Case("read app/", lambda s, c: promised(s.keys.get_then, c, KEY)),
+    "keys.deleted_at": Case("read app/", lambda s, c: s.keys.deleted_at(c, KEY)),
     "keys.wait_then": Case("read app/", lambda s, c: promised(s.keys.wait_then, c, KEY, 7, 0)),
     "keys.write_then": Case("write app/", lambda s, c: promised(s.keys.write_then, c, Put(KEY, b"v"))),
     "batches.run_then": Case("write app/", lambda s, c: in_batch(s, c, Put(KEY, b"v"))),
@@ -443,6 +444,7 @@ TOO_LARGE: dict[str, list[Call]] = {
     "key_bytes_max": [
         lambda s, c: promised(s.keys.get_then, c, 4 * LONG_KEY),
         lambda s, c: promised(s.keys.wait_then, c, LONG_KEY, 0, 0),
+        lambda s, c: s.keys.deleted_at(c, LONG_KEY),
         lambda s, c: in_batch(s, c, Get(4 * LONG_KEY)),
         lambda s, c: s.txns.run(c, [Compare(LONG_KEY, 0, 0, 0)], [], []),
         lambda s, c: s.txns.run(c, [], [Get(LONG_KEY)], []),
