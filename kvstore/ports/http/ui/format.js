@@ -28,13 +28,3 @@ export const duration = known((ms) => {
   if (s < 86_400) return `${Math.floor(s / 3600)} h ${Math.floor((s % 3600) / 60)} min`;
   return `${count(Math.floor(s / 86_400))} d ${Math.floor((s % 86_400) / 3600)} h`;
 });
-
-const UNIT_MS = { ms: 1, s: 1000, m: 60_000, min: 60_000, h: 3_600_000, d: 86_400_000 };
-
-/** Parses what `duration` writes, and shorter forms like "1h30m". A bare number is seconds. */
-export function millisecondsOf(text, what) {
-  const term = /(\d+(?:\.\d+)?) *(ms|min|[smhd]) */gy;
-  const whole = /^[\d.]+$/.test(text) ? `${text}s` : text;
-  if (whole.replace(term, "")) throw new Error(`${what} must be a duration like 30s, 10 min, 1h30m or 2d.`);
-  return Math.ceil([...whole.matchAll(term)].reduce((sum, [, number, unit]) => sum + number * UNIT_MS[unit], 0));
-}
