@@ -17,6 +17,7 @@ from kvstore.client import AsyncClient, Client, Conflict, InvalidArgument, KvErr
 from kvstore.client.aio.coalesce import UNROUTED_MAX
 from kvstore.client.blocking.http import Pool
 from kvstore.client.coalesce import (
+    BESIDE_CANCELLED,
     HOLD_S,
     HOLD_S_MAX,
     OPS_MAX,
@@ -28,7 +29,7 @@ from kvstore.client.coalesce import (
 )
 from kvstore.client.results import IncrResult
 from kvstore.client.transport.exchange import Event, Failure, Fault, Reply, Send
-from kvstore.errors import Unavailable
+from kvstore.errors import OutcomeUnknown, Unavailable
 from tests.support.client_script import Script, known_core
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
 from tests.support.virtual_client import VirtualConnections, VirtualLoop
@@ -288,6 +289,29 @@ async def test_a_cancelled_batch_is_not_retried(cluster: LiveCluster) -> None:
         assert all(task.cancelled() for task in begun)
 
 
+async def test_a_cancelled_write_in_a_lost_batch_does_not_undo_a_later_write(cluster: LiveCluster) -> None:
+    has_arrived, is_overwritten = threading.Event(), threading.Event()
+
+    def lose_first_batch(seen: Seen) -> Answer | None:
+        if seen.target != "/v1/batch" or has_arrived.is_set():
+            return None
+        has_arrived.set()
+        is_overwritten.wait(60)
+        return problem(504, "outcome-unknown")
+
+    cluster.before = lose_first_batch
+    async with AsyncClient(*cluster.endpoints, timeout=60.0) as client:
+        await client.get("routes")
+        old, other = (asyncio.create_task(client.put(key, "old")) for key in ("{a}1", "{a}2"))
+        await asyncio.to_thread(has_arrived.wait, 60)
+        old.cancel()
+        await client.put("{a}1", "new")
+        is_overwritten.set()
+        await asyncio.wait([other])
+        assert (await client.get("{a}1")).text == "new"
+        assert isinstance(other.exception(), OutcomeUnknown)
+
+
 async def test_cancelled_call_takes_none_with_it(cluster: LiveCluster) -> None:
     is_cancelled = threading.Event()
     cluster.before = lambda seen: (
@@ -425,13 +449,13 @@ def test_a_refused_batch_is_sent_again_without_the_call_whose_caller_has_gone() 
     assert (first.value.revision, last.value.revision) == (5, 6)
 
 
-def test_a_batch_that_may_have_been_applied_stays_as_it_is_for_the_callers_that_wait() -> None:
-    script, (_, gone) = puts(2)
-    sequence, body = script.header["KV-Sequence"], script.send.request.body
+def test_a_batch_that_may_have_been_applied_ends_when_one_of_its_callers_has_gone() -> None:
+    script, (waiting, gone) = puts(2)
     gone.set_exception(asyncio.CancelledError())
     script.problem(504, "outcome-unknown")
     script.wake()
-    assert (script.header["KV-Sequence"], script.send.request.body) == (sequence, body)
+    assert script.is_over
+    assert (type(waiting.value), waiting.value.detail) == (OutcomeUnknown, BESIDE_CANCELLED)
 
 
 def results(*each: dict[str, Any]) -> dict[str, Any]:
