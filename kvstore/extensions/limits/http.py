@@ -7,7 +7,7 @@ from typing import Any, Final, NotRequired, Required, TypedDict
 import msgspec
 
 from kvstore.base.encoding import api, bodies
-from kvstore.base.encoding.value_count import VALUES_MAX, ValueLimits
+from kvstore.base.encoding.value_count import limits_for_objects
 from kvstore.base.runtime.turns import Slices
 from kvstore.errors import InvalidArgument, RateLimited
 from kvstore.extensions.limits.requests import Allowance, Numbers, OneCheck, Peek, Reset
@@ -21,6 +21,8 @@ from kvstore.rules.limits.policy import OnFull, OnOutage
 
 _CHECK: Final = 'an object with "user", "key", "ip", "endpoint", "tier", "cost" or "limits"'
 _ERRORS: Final = (415, 501, 503, 504)
+_FIELDS_OF_A_CHECK: Final = 7
+"""Each of its own limits has as many."""
 
 
 routes = Routes()
@@ -180,9 +182,7 @@ def _may_be_partial(exchange: Exchange) -> bool:
 def _body[T](exchange: Exchange, kind: type[T], expected: str) -> T:
     backend, request = exchange.service.backend, exchange.request
     backend.guard.check_bytes("the body", "check_bytes_max", len(request.body))
-    objects_max = backend.limits.body_objects_max
-    # A list or an object counts as three values, so raising the setting raises both limits.
-    limits = ValueLimits(max(VALUES_MAX, 3 * objects_max), objects_max)
+    limits = limits_for_objects(backend.limits.body_objects_max, _FIELDS_OF_A_CHECK)
     return bodies.decode(kind, request.headers, request.body, expected, limits)
 
 

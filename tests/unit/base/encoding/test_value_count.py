@@ -15,7 +15,7 @@ from kvstore.base.encoding.value_count import ValueLimits, check_values, limits_
 from kvstore.errors import InvalidArgument, TooLarge
 
 PACKED = {"Content-Type": "application/msgpack"}
-TEXTS = st.text('"\\[{,a∀', max_size=40)
+TEXTS = st.text('"\\[{,:a∀', max_size=40)
 DOCUMENTS = st.recursive(
     st.none() | st.integers(-(1 << 63), 1 << 63) | st.floats(0, 1) | TEXTS,
     lambda inner: st.lists(inner, min_size=1) | st.dictionaries(TEXTS, inner, min_size=1),
@@ -30,14 +30,14 @@ def values_of(document: Any) -> int:
     return 2 + len(items) + sum(map(values_of, items))
 
 
-def assert_counted(body: bytes, is_packed: bool, count: int) -> None:
+def assert_counted(body: bytes, is_packed: bool, count: int, few_members: int = 1000) -> None:
     count -= len(body) // value_count.BYTES_PER_VALUE
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(value_count, "SMALL_BYTES", 0)
         patch.setattr(value_count, "_PIECE_BYTES", 7)
-        check_values(body, is_packed, ValueLimits(count))
+        check_values(body, is_packed, ValueLimits(count, few_members=few_members))
         with pytest.raises(TooLarge):
-            check_values(body, is_packed, ValueLimits(count - 1))
+            check_values(body, is_packed, ValueLimits(count - 1, few_members=few_members))
 
 
 @settings(max_examples=50, deadline=None)
@@ -56,8 +56,13 @@ def test_every_kind_of_length_is_understood(size: int) -> None:
     assert_counted(msgpack.packb(document, use_single_float=size < 4), True, values_of(document))
 
 
-def test_the_members_of_a_large_packed_object_count_twice() -> None:
-    assert_counted(msgpack.packb(dict.fromkeys(range(1001))), True, 2 + 2002)
+@pytest.mark.parametrize("size", [15, 16, 300])
+@pytest.mark.parametrize("few_members", [0, 7])
+def test_the_members_beyond_a_few_for_each_list_or_object_count_twice(size: int, few_members: int) -> None:
+    document = [dict.fromkeys(map("[:{}".format, range(size)))]
+    count = values_of(document) + size - 2 * few_members
+    assert_counted(msgpack.packb(document), True, count, few_members)
+    assert_counted(json.dumps(document).encode(), False, count, few_members)
 
 
 def test_text_in_utf_16_cannot_hide_values() -> None:

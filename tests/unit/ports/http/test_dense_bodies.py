@@ -10,7 +10,10 @@ from typing import Any
 import msgpack
 import pytest
 
+from kvstore.base.config import Limits
 from kvstore.core.backup.undo import CHANGES_MAX
+from kvstore.extensions.limits.policies import OWN_LIMITS_MAX
+from kvstore.extensions.limits.requests import OneCheck, OwnLimit
 from tests.support.api_node import ApiNode
 
 EMPTY: list[Any] = [[]] * 340_000
@@ -50,3 +53,12 @@ def test_the_most_members_that_kvctl_sends_to_redis_undo_are_decoded() -> None:
     changes = [{"key": b"a", "members": [[b"ma", b""]] * 268}] * CHANGES_MAX
     reply = (node := ApiNode()).ask_msgpack("POST", "/v1/redis/0/undo", {"changes": changes, "last": 0})
     assert node.problem(reply, 400, "invalid-argument")["field"] == "last"
+
+
+@pytest.mark.parametrize("media", ENCODERS)
+def test_the_most_checks_with_all_their_fields_are_decoded(media: str) -> None:
+    own = dict.fromkeys(OwnLimit.__annotations__, 1) | {"algorithm": "token-bucket", "period": "second"}
+    check = dict.fromkeys(OneCheck.__struct_fields__) | {"cost": 1, "limits": [own] * OWN_LIMITS_MAX}
+    body = ENCODERS[media]({"checks": [check] * Limits().checks_max})
+    reply = (node := ApiNode()).ask("POST", "/v1/limits/check?enforce=1", body, Content_Type=media)
+    assert node.problem(reply, 400, "invalid-argument")["parameter"] == "enforce"
