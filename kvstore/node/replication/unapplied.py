@@ -28,12 +28,12 @@ def is_over_bound(replica: Replica, replicas: Collection[Replica], budget_bytes:
     return sum(each.unapplied_bytes for each in replicas) > max(BYTES_MAX, budget_bytes)
 
 
-def fills_log_first(follower: Replica, append: AppendRequest) -> bool:
-    """Whether the follower should spend its time on receiving rather than applying: it is slow to apply, and
-    even this append leaves its log behind. A majority may need that log at any moment, and receiving an entry
-    costs a fraction of applying it."""
-    is_slow = follower.lag.is_lagging and follower.core.is_sated
-    return is_slow and bool(append.entries) and append.entries[-1].index < append.commit
+def fills_log_first(replica: Replica) -> bool:
+    """Whether the replica should spend its time on receiving rather than applying: it lags, and its leader
+    has committed entries that its log lacks. A majority may need that log at any moment, and receiving an
+    entry costs a fraction of applying it."""
+    lag, core = replica.lag, replica.core
+    return lag.is_lagging and core.last_index < lag.newest_commit and core.leader is not None
 
 
 def emptied(append: AppendRequest, follower: Replica) -> AppendRequest:

@@ -347,6 +347,27 @@ def test_a_slow_follower_fills_its_log_before_it_applies():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("has_backlog", [False, True])
+def test_so_it_does_when_appends_are_few_and_far_between(has_backlog):
+    """A follower that is short of processor time answers late, so its leader sends it little at a time."""
+    script = with_backlog_at_n3()[0] if has_backlog else started()
+    follower, leader = script.replica(N3), script.replica(N1).core
+    leader.settings = replace(leader.settings, append_bytes_max=len(VALUE), inflight_messages_max=1)
+    follower.machine.engine.is_stalled = lambda: True
+    script.network.delays[N1, N3] = 0.3
+    script.fill(N1, 40, "missed", VALUE)
+    lag = follower.lag
+    script.run_until(lambda: lag.is_lagging and lag.newest_commit > follower.core.last_index, 5.0, "it lags")
+    last_index, applied = follower.core.last_index, follower.machine.applied
+    del follower.machine.engine.is_stalled
+    script.run(0.8)
+    assert last_index < follower.core.last_index < leader.commit
+    assert follower.machine.applied == applied
+    script.network.delays.clear()
+    assert catch_up(script) == 0
+
+
+@pytest.mark.slow
 def test_a_follower_whose_log_is_never_full_applies_all_the_same():
     script = Script()
     script.start()
