@@ -24,6 +24,7 @@ from pathlib import Path
 from chaos.targets.local import LocalCluster
 from tests.bench.etcd_compare import machine
 from tests.bench.load import Load
+from tests.bench.revisions import source_of
 
 PORTS = ("kvstore", "etcd", "redis")
 BATCHES = ("batches", "giving-up", "no-replica")
@@ -76,6 +77,7 @@ def main() -> None:
     parser.add_argument("--callers", type=int, default=2000)
     parser.add_argument("--shards", type=int, default=4)
     parser.add_argument("--seconds", type=float, default=8)
+    parser.add_argument("--revision", default="ours", help="of this project, instead of the working tree")
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to be used")
     options = parser.parse_args()
     print(machine(options.directory))
@@ -87,6 +89,7 @@ def main() -> None:
                 tempfile.TemporaryDirectory(dir=options.directory) as place,
                 LocalCluster(Path(place), etcd=api == "etcd", redis=api == "redis", **shape) as cluster,
             ):
+                cluster.python_path = [source_of(options.revision, Path(place))]
                 cluster.start()
                 cluster.wait_until_served(60)
                 time.sleep(2)  # The first leaders may still hand over.

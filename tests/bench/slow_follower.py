@@ -21,7 +21,9 @@ from itertools import count, pairwise
 from pathlib import Path
 
 from chaos.targets.local import LocalCluster
+from tests.bench.revisions import source_of
 
+KINDS = ("stop", "death")
 SHARE = 1 / 7
 PERIOD_S = 0.1
 LOADERS = 4
@@ -86,16 +88,19 @@ def measure(cluster: LocalCluster, number: int, load_s: float, *, kills: bool) -
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--runs", type=int, default=10, help="of each kind")
+    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS)
     parser.add_argument("--load-s", type=float, default=8)
+    parser.add_argument("--revision", default="ours", help="of this project, instead of the working tree")
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to be used")
     options = parser.parse_args()
-    for kind in ("stop", "death"):
+    for kind in options.kinds:
         gaps_s = []
         for number in range(options.runs):
             with (
                 tempfile.TemporaryDirectory(dir=options.directory) as place,
                 LocalCluster(Path(place), shards=1) as cluster,
             ):
+                cluster.python_path = [source_of(options.revision, Path(place))]
                 cluster.start()
                 cluster.wait_until_served(60)
                 gap_s, delay = measure(cluster, number, options.load_s, kills=kind == "death")
