@@ -28,12 +28,16 @@ def is_over_bound(replica: Replica, replicas: Collection[Replica], budget_bytes:
     return sum(each.unapplied_bytes for each in replicas) > max(BYTES_MAX, budget_bytes)
 
 
-def fills_log_first(replica: Replica) -> bool:
+def fills_log_first(replica: Replica, is_watched: bool) -> bool:
     """Whether the replica should spend its time on receiving rather than applying: it lags, and its leader
     has committed entries that its log lacks. A majority may need that log at any moment, and receiving an
-    entry costs a fraction of applying it."""
+    entry costs a fraction of applying it.
+
+    One with watches also needs a backlog, because its link may be thin instead. Putting off applying would
+    then only make its watches later."""
     lag, core = replica.lag, replica.core
-    return lag.is_lagging and core.last_index < lag.newest_commit and core.leader is not None
+    is_behind = lag.is_lagging and core.last_index < lag.newest_commit and core.leader is not None
+    return is_behind and (core.is_sated or not is_watched)
 
 
 def emptied(append: AppendRequest, follower: Replica) -> AppendRequest:

@@ -368,6 +368,22 @@ def test_so_it_does_when_appends_are_few_and_far_between(has_backlog):
 
 
 @pytest.mark.slow
+def test_behind_a_thin_link_a_follower_applies_at_once_for_its_watches():
+    script = started()
+    follower, leader = script.replica(N3), script.replica(N1).core
+    leader.settings = replace(leader.settings, append_bytes_max=len(VALUE))
+    script.send(N3, "GET", "/v1/watch?prefix=")
+    script.run(0.5)
+    script.network.throttle([(N1, N3)], 0.5)
+    script.fill(N1, 100, "late", VALUE)
+    script.run_until(lambda: follower.lag.is_lagging, 5.0, "it lags")
+    for _ in range(20):
+        script.run(0.1)
+        assert follower.core.last_index < leader.commit
+        assert follower.machine.applied >= follower.core.commit - 1
+
+
+@pytest.mark.slow
 def test_a_follower_whose_log_is_never_full_applies_all_the_same():
     script = Script()
     script.start()
