@@ -3,8 +3,9 @@
 Once a slice is used up, a connection reads only a few bytes and stops reading until they have had their turn.
 The rest of its input, and the end of it, wait in the kernel.
 
-A crowd's connections are mostly new. So three queues take turns: first reads, which have the costly part of a
-TLS handshake, those of young connections, and those of settled ones.
+A crowd's connections are mostly new. So several queues take turns: first reads, which have the costly part of
+a TLS handshake, those of young connections, and those of settled ones. Each kind has one queue for long input
+and one for short input, so that a get does not wait behind a crowd's large values.
 """
 
 from __future__ import annotations
@@ -56,6 +57,8 @@ class SlicedTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._held = b""
         self._held_since_s = 0.0
         self._read_count = 0
+        self._long_through = 0
+        """The number of the read after the latest long one. It may end a large request, so it is long too."""
         self._is_paused = False
 
     # --- from the socket --------------------------------------------------------------------------
@@ -73,6 +76,8 @@ class SlicedTransport(asyncio.Transport, asyncio.BufferedProtocol):
         shared, backlog = self._shared, self._backlog
         received, now_s = shared.buffer[:nbytes].tobytes(), shared.now()
         self._read_count += 1
+        if nbytes >= HELD_BYTES:
+            self._long_through = self._read_count + 1
         if backlog.has_time:
             self._protocol.data_received(received)
             backlog.charge(now_s)
@@ -91,7 +96,8 @@ class SlicedTransport(asyncio.Transport, asyncio.BufferedProtocol):
             self._socket.resume_reading()
 
     def _queue(self) -> None:
-        self._backlog.add(self._deliver, (self._read_count > 1) + (self._read_count >= SETTLED_READS))
+        age = (self._read_count > 1) + (self._read_count >= SETTLED_READS)
+        self._backlog.add(self._deliver, (age, self._read_count <= self._long_through))
 
     def _deliver(self) -> None:
         if self._held and not (self._is_paused or self.is_closing()):

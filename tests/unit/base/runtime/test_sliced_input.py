@@ -79,6 +79,21 @@ def test_an_older_connection_does_not_wait_behind_the_first_requests_of_a_crowd(
     run(scene())
 
 
+def test_short_input_does_not_wait_behind_the_long_input_of_a_crowd(run):
+    async def scene():
+        async with crowd(5) as (runtime, (first, *writers, reader), log):
+            for sent in (bytes(2 * HELD_BYTES), b"its end"):
+                for each in writers:
+                    await each.send(sent)
+                await reader.send(b"get")
+                runtime.run()
+                assert log == [sent, b"get", sent, sent]
+                await first.send(b"uses up the slice")
+                log.clear()
+
+    run(scene())
+
+
 @pytest.mark.parametrize(("count", "has_left"), [(FEW_CONNECTIONS, True), (FEW_CONNECTIONS + 1, False)])
 def test_only_a_few_settled_connections_leave_the_slices(run, count, has_left):
     async def scene():
