@@ -168,7 +168,7 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.ShardReports((peer.ShardReport(SHARD, TERM, True, (N1,), 3, False, "paris", 1_800_000, "lyon"),)),
     peer.LastServed(SHARD, 1_800_000),
     Marks(Mark(9, 300), Mark(0, 7)),
-    LogEndsRequest(7, Mark(9, 300), (SHARD,)),
+    LogEndsRequest(7, Mark(9, 300), Mark(9, 302), (SHARD,)),
     LogEndsReply(
         7,
         Mark(0, 7),

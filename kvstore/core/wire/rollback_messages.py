@@ -20,6 +20,8 @@ class LogEndsRequest(msgspec.Struct, frozen=True, array_like=True, tag=181):
     id: int
     """The same in all requests of one process. Only an answer from after its start counts."""
     mark: Mark
+    told: Mark | None
+    """The sender's mark as the receiver last said that it has heard it."""
     shards: tuple[ShardId, ...]
     """Those of the sender's replicas, which may have been removed without its knowing."""
 

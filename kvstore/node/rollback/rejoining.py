@@ -77,6 +77,8 @@ class Rejoining:
         """What each peer has last said in `LogEndsReply.gone`."""
         self._named: set[NodeId] = set()
         """The nodes that any peer has named in `LogEndsReply.peers`."""
+        self._told: dict[NodeId, Mark] = {}
+        """This node's mark, as each peer has last said that it has heard it."""
         self._is_started = False
         self._started_at = 0.0
         self._is_settled = False
@@ -158,8 +160,9 @@ class Rejoining:
         if is_urgent or not self._is_settled or any(core.is_below_floor for core in cores):
             self._hear_operator()
             self._review_all()
-            request = messages.LogEndsRequest(self._id, self._marks.own, tuple(sorted(host.replicas)))
+            shards = tuple(sorted(host.replicas))
             for node in host.peers if host.features.has(levels.MARKS) else ():
+                request = messages.LogEndsRequest(self._id, self._marks.own, self._told.get(node), shards)
                 host.post(node, Lane.CONTROL, request)
         host.runtime.call_later(ASK_S if is_urgent else PERIOD_S, self._ask)
 
@@ -167,7 +170,8 @@ class Rejoining:
         if not (self._is_started and self._host.features.has(levels.MARKS)):
             return
         heard = self._marks.of(node)
-        if is_older(request.mark, heard) and node not in self._marks.gone:
+        # A question that was merely delayed has an old mark too. It cannot have been told the newer one.
+        if request.told == heard and is_older(request.mark, heard) and node not in self._marks.gone:
             log.error("node %s has started with an older copy of its data directory", node)
             self._marks.gone.add(node)
         ends = tuple(self._log_ends.for_peer(node, request))
@@ -179,8 +183,7 @@ class Rejoining:
     def _on_reply(self, node: NodeId, reply: messages.LogEndsReply) -> None:
         if reply.id != self._id:
             return
-        if is_older(self._marks.own, reply.yours):
-            self._stop(node, reply.yours)
+        if self._proves_older(node, reply.yours, is_noted=self._host.me in reply.gone):
             return
         if self._marks.vouches(node, reply.yours):
             self._add_voucher(node)
@@ -194,14 +197,22 @@ class Rejoining:
     def _on_marks(self, node: NodeId, marks: messages.Marks) -> None:
         if marks.mine is not None:
             self._marks.hear(node, marks.mine)
-        if self._is_started and is_older(self._marks.own, marks.yours):
-            # A process that was frozen while its copy served must stop before it reads on. A waiting node
-            # first has time for its question, because only that tells the peer not to await it.
-            self._is_older = True
-            if self._takes_part:
-                self._stop(node, marks.yours)
-            else:
-                self._host.runtime.call_later(PATIENCE_S, self._stop, node, marks.yours)
+        self._proves_older(node, marks.yours, is_noted=False)
+
+    def _proves_older(self, node: NodeId, heard: Mark, *, is_noted: bool) -> bool:
+        """Whether the peer has heard more of this node than the directory holds. The node then stops.
+
+        A process that was frozen while its copy served must do so before it reads on. A waiting node goes on
+        asking for a moment, so that the peer learns not to await it. `is_noted` says that it has."""
+        self._told[node] = heard
+        if not (self._is_started and is_older(self._marks.own, heard)):
+            return False
+        self._is_older = True
+        if self._takes_part or is_noted:
+            self._stop(node, heard)
+        else:
+            self._host.runtime.call_later(PATIENCE_S, self._stop, node, heard)
+        return True
 
     def _stop(self, node: NodeId, heard: Mark) -> None:
         if self._host.is_stopped or not is_older(self._marks.own, heard):  # An operator may have vouched.

@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from itertools import count
 from unittest.mock import patch
 
+from msgspec.structs import replace
+
 from kvstore.core.raft import Core
 from kvstore.node.rollback import answers, marks, rejoining
 from kvstore.node.rollback.answers import Answers
@@ -65,6 +67,22 @@ def word_has_no_lineage() -> Iterator[None]:
     begin, lineages = Marks.begin_lineage, count(1)
 
     with patch.object(Marks, "begin_lineage", lambda self, _: begin(self, next(lineages))):
+        yield
+
+
+@planted(
+    0,
+    "a question that arrives late proves an older copy",
+    shown_by=STORIES + "test_a_question_that_arrives_late_does_not_make_its_sender_an_older_copy",
+    sign="the copy has voted",
+)
+def late_question_proves_a_copy() -> Iterator[None]:
+    on_request = Rejoining._on_request
+
+    def as_if_told(self, node, request):
+        on_request(self, node, replace(request, told=self._marks.of(node)))
+
+    with patch.object(Rejoining, "_on_request", as_if_told):
         yield
 
 

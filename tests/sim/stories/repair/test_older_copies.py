@@ -10,6 +10,7 @@ from kvstore import levels
 from kvstore.base.config.settings import PlacementSettings
 from kvstore.core.raft.messages import VoteRequest
 from kvstore.core.wire import peer
+from kvstore.core.wire.rollback_messages import LogEndsRequest
 from kvstore.node.boot.identity import DirectoryRefused
 from kvstore.node.rollback import marks, vouched
 from kvstore.node.rollback.rejoining import OlderCopy
@@ -291,6 +292,36 @@ def test_a_copy_votes_for_no_log_that_ends_before_one_that_it_was_told_of():
     script.kill(N3)
     script.restart(N3)
     assert answer(script, N2) is None, "a restart has made the copy forget its floor"
+    script.start(N1)
+    assert answer(script, N2) == "new"
+
+
+def test_a_question_that_arrives_late_does_not_make_its_sender_an_older_copy():
+    """Its mark has risen meanwhile. Seed 21000121 of --rollback lost a write so."""
+    script, questions = serving(), []
+
+    def keep(source, target, message):
+        if (source, target, type(message)) == (N1, N3, LogEndsRequest):
+            questions.append(message)
+        return message
+
+    script.network.sift = keep
+    script.kill(N1)
+    script.start(N1)
+    script.lead(N1)
+    live_on(script)
+    script.kill(N2)
+    image = Image(script.cluster, N3)
+    assert script.put(N1, "k", "new").status == 200
+    script.cut_power(N3)
+    image.put_back(as_new_files=True)
+    script.restart(N3)
+    script.run(0.3)
+    script.kill(N1)
+    for question in questions:
+        script.network.inject(N1, N3, question)
+    script.restart(N2)
+    assert answer(script, N2) is None, "the copy has voted"
     script.start(N1)
     assert answer(script, N2) == "new"
 
