@@ -18,10 +18,16 @@ from tests.sim.runs.aim import Aim, sick
 
 EXPIRY = "tests/sim/stories/replication/test_expiry_in_backlogs.py::"
 QUEUE = "tests/sim/stories/replication/test_write_queue.py::"
+SUCCESSION = "tests/sim/stories/replication/test_succession.py::"
 WAITS = "wait for the backlog"
 
 
-@planted(0, "followers do not report their apply delay", aim=sick("slow_apply"), sign=WAITS)
+@planted(
+    0,
+    "followers do not report their apply delay",
+    shown_by=SUCCESSION + "test_equally_slow_replicas_do_not_pass_the_leadership_around",
+    sign="passed around",
+)
 def apply_delay_not_reported() -> Iterator[None]:
     with patch.object(Succession, "report_ms", lambda self, follower: 0):
         yield

@@ -91,7 +91,7 @@ def test_equally_slow_replicas_do_not_pass_the_leadership_around():
     term = script.replica(N1).core.term
     script.kill(N1)
     script.run(15.0)
-    assert script.replica(script.leader()).core.term == term + 1
+    assert script.replica(script.leader()).core.term == term + 1, "the leadership is passed around"
 
 
 @pytest.mark.slow
