@@ -18,6 +18,7 @@ ANSWER_S: Final = 5.0
 """A running node that waits takes the operator's word within this time."""
 POLL_S: Final = 0.1
 STOPPED: Final = "may start"
+IGNORED: Final = "did not wait"
 
 
 @click.command(cls=Command, short_help="Let a node vote that waits, or was refused as a copy.")
@@ -25,8 +26,8 @@ STOPPED: Final = "may start"
 @click.option("--yes", "is_sure", is_flag=True, help="Vouch; without it, only show for which nodes.")
 def vouch(settings: Settings, directory: str, is_sure: bool) -> None:
     """Vouch for the data directory DIR, so that its node votes although its peers cannot tell whether it is
-    an older copy, or know that it is one. If it is, acknowledged writes can be lost: starting the node that
-    it waits for, or replacing it, is safer.
+    an older copy, or know that it is one. If it or another running node is one, acknowledged writes can be
+    lost: starting the node that it waits for, or replacing it, is safer.
 
     Run this on the node's machine. A node that waits votes at once. A stopped one may start although it is an
     older copy; if it then waits, run this again. No other node is contacted or removed. The word counts once,
@@ -53,6 +54,10 @@ def vouch(settings: Settings, directory: str, is_sure: bool) -> None:
         )
     elif STOPPED in states.values():
         settings.tell("start the node. If it then waits for one that you cannot start, run this again")
+    elif IGNORED in states.values():
+        settings.tell(
+            "a node that does not wait ignores the word, and so does one that hangs: see its /readyz"
+        )
 
 
 def _nodes_in(files: OsFiles, directory: str) -> dict[str, str]:
@@ -83,7 +88,7 @@ def _vouch(files: OsFiles, paths: list[str]) -> dict[str, str]:
     for path in running:
         if vouched.find(files, path):
             vouched.take_back(files, path, words[path])
-            states[path] = "did not wait"
+            states[path] = IGNORED
     return states
 
 
