@@ -154,7 +154,7 @@ def _lease_page(reply: Reply) -> tuple[list[LeaseInfo], str | None]:
     return [_lease_info(each) for each in found], cursor if isinstance(cursor, str) else None
 
 
-def revoke(lease: str, generation: str | None = None) -> ApiCall[bool]:
+def revoke(lease: str, generation: str | None = None, *, is_holder: bool = False) -> ApiCall[bool]:
     """Revoke a lease and delete its keys. The result is False if the lease did not exist.
 
     The call has a sequence number, so that a delayed attempt cannot revoke a later lease with the same id."""
@@ -163,6 +163,7 @@ def revoke(lease: str, generation: str | None = None) -> ApiCall[bool]:
         "DELETE",
         codec.query(f"/v1/leases/{_segment(lease, 'a lease')}", generation=generation),
         lambda reply: reply.status != 404,
+        headers=(("KV-Holder", "1"),) if is_holder else (),
         absent=("lease-not-found",),
     )
 
@@ -256,8 +257,15 @@ class ClaimQueue(NamedTuple):
         return ApiCall(Kind.READ, "GET", self.path, _is_taken, key=self.key, absent=("key-not-found",))
 
     def info(self) -> ApiCall[LockInfo | None]:
-        target = f"{self.path}?waiters={ALL_WAITERS}"
-        return ApiCall(Kind.READ, "GET", target, _lock_info, key=self.key, absent=("key-not-found",))
+        return ApiCall(
+            Kind.READ,
+            "GET",
+            self.path,
+            _lock_info,
+            headers=(("KV-Waiters", str(ALL_WAITERS)),),
+            key=self.key,
+            absent=("key-not-found",),
+        )
 
     def free(self, fence: int) -> ApiCall[None]:
         """Remove the holder that has this fence. Raises Conflict."""
@@ -544,7 +552,8 @@ class HeldClaim:
         a lease is revoked only by `late`, which must name its generation."""
         if safe := call if self._has_token or self._clock() < self._until else late:
             was_there = yield from execute(core, safe, min(RELEASE_S_MAX, timeout_s), start)
-            if self._has_token and not was_there:
+            # After its TTL it may have expired while the release was under way, which harms nobody.
+            if self._has_token and not was_there and self._clock() < self._until and not self.is_left_behind:
                 self.gone(self.why_lost or LockLost("it was freed before its release"))
 
     def give_up(
@@ -611,13 +620,15 @@ class HeldClaim:
             event = yield self._pause(due_s)
             while not self._is_over:
                 left_s = self.remaining_s
+                if self._is_over:  # The holder's thread has just ended the claim, which is no loss.
+                    return
                 if left_s <= 0:
                     self.end(LockLost(_MOVED if self.is_left_behind else "it could not be renewed in time"))
                     return
                 try:
                     # Use a short timeout rather than all the remaining time. The new TTL counts from when
                     # this call began, so a long call would gain little.
-                    limit_s = min(left_s, max(RENEWAL_S_MIN, period_s))
+                    limit_s = min(left_s, max(RENEWAL_S_MIN, self.ttl_s / RENEWALS_PER_TTL))
                     attempt_s = PATIENT_SHARE * limit_s if self.failure is None else 0.0
                     yield from self.renew(core, limit_s, event, attempt_s)
                     break

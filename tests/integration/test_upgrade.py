@@ -119,6 +119,14 @@ async def test_the_level_is_raised_only_when_all_are_upgraded_and_then_none_goes
     assert f"belongs to a cluster at feature level {SUPPORTED}" in cluster.log("n3")
 
 
+def test_nodes_of_the_last_release_show_a_lock_and_revoke_a_lease(cluster: LocalCluster) -> None:
+    with Client(*cluster.client.values(), timeout=60) as kv, kv.lock("jobs", ttl=600, value="ann") as held:
+        [holder] = kv.lock("jobs").info().holders
+        assert (holder.value, holder.fence, holder.held_s) == (b"ann", held.fence, None)
+        assert [kvctl(cluster, "lock", name, "--show").returncode for name in ("jobs", "free")] == [0, 3]
+        assert kv.grant(600).revoke()
+
+
 async def test_a_range_delete_is_applied_once_if_its_retry_meets_the_other_release(
     cluster: LocalCluster,
 ) -> None:

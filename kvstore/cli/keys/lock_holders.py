@@ -9,13 +9,14 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.client.coordination import ClaimQueue, lock_info_of
-from kvstore.errors import NotFound
+from kvstore.client.transport import codec
+from kvstore.errors import Conflict, NotFound
 
 
 def show_holders(settings: Settings, queue: ClaimQueue, what: str) -> None:
     with settings.client() as client:
         try:
-            found = client.fetch("GET", queue.info().target)
+            found = client._driver.call(queue.info()._replace(decode=codec.document, absent=()), None)
         except NotFound:
             raise Failure(f"{what} is free", exit_codes.NOT_FOUND) from None
     info, form = lock_info_of(found), settings.form()
@@ -43,7 +44,10 @@ def show_holders(settings: Settings, queue: ClaimQueue, what: str) -> None:
 
 def free_holder(settings: Settings, queue: ClaimQueue, what: str, fence: int) -> None:
     with settings.client() as client:
-        client._driver.call(queue.free(fence), None)
+        try:
+            client._driver.call(queue.free(fence), None)
+        except Conflict as error:
+            raise Failure(error.detail, exit_codes.of_error(error), "see who holds it now: --show") from None
     settings.hint(f"{what} was taken from the holder with fence {fence}")
     settings.show_on_request({"freed": True})
 

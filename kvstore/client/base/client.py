@@ -236,7 +236,7 @@ class BaseClient[Scan: "BaseScan", Watch: "BaseWatch[Any]", Lock: "BaseLock[Any]
 
         Args:
             ttl: the lock is freed this many seconds after its last renewal, for example if this program
-                dies. The client renews it every third of that time.
+                dies. The client renews it every third of that time, and at least every 10 s.
             wait: how many seconds to wait for the lock; by default `timeout`. 0 does not wait.
             value: the holder's name, which kvctl and the console show. By default "HOST:PID".
 

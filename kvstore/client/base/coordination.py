@@ -133,8 +133,9 @@ class BaseLease[Flag: Settable]:
         self.ttl = granted.ttl_s
         """The seconds for which each renewal extends the lease."""
         self._driver = driver
-        self._renewer = self._renewer_type(driver, claim, coordination.revoke(self.id), self.id, "lease")
-        self._renewer.late_release = partial(coordination.revoke, self.id, granted.generation)
+        self._revoke = coordination.revoke(self.id, is_holder=True)
+        self._renewer = self._renewer_type(driver, claim, self._revoke, self.id, "lease")
+        self._renewer.late_release = partial(coordination.revoke, self.id, granted.generation, is_holder=True)
         driver.attached.setdefault(BaseLease, WeakValueDictionary())[self.id] = self._renewer
 
     @property
@@ -174,7 +175,7 @@ class LeaseCommands[Flag: Settable](BaseLease[Flag]):
             return did_exist
 
         self._renewer.claim.end()
-        return self._driver.call_then(coordination.revoke(self.id), self._driver.limit(timeout), finish)
+        return self._driver.call_then(self._revoke, self._driver.limit(timeout), finish)
 
 
 class BaseHeld[Flag: Settable]:

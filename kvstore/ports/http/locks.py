@@ -94,8 +94,12 @@ _TAKE: Final = {
     "headers": (*IDENTITY, "KV-Poll"),
     "errors": (404, 409, 413, 421, 422, 429, 501, 503, 504, 507),
 }
-_WAITERS: Final = Parameter("waiters", "integer", f"List the first so many waiters, at most {ENTRIES_MAX}.")
-_SHOW: Final = {"grant": "lock", "parameters": (*FRESHNESS, _WAITERS), "errors": (404, 421, 501, 503, 504)}
+_SHOW: Final = {
+    "grant": "lock",
+    "parameters": FRESHNESS,
+    "headers": ("KV-Waiters",),
+    "errors": (404, 421, 501, 503, 504),
+}
 _FREE: Final = {
     "parameters": (Parameter("fence", "integer", "The fence of the holder to remove. It is required."),),
     "headers": IDENTITY,
@@ -208,7 +212,8 @@ async def _take(exchange: Exchange, queue: Queue, body: _Request, permits: int =
 
 
 async def _show_holder(exchange: Exchange, queue: Queue) -> None:
-    waiters_max = api.integer_of(exchange.query, "waiters", 0, ENTRIES_MAX) or 0
+    # A header, because nodes of the previous release refuse an unknown parameter.
+    waiters_max = api.integer(exchange.request.headers.get("KV-Waiters", "0"), "KV-Waiters", 0, ENTRIES_MAX)
     state = await queue.holder(*consistency_of(exchange.query), waiters_max)
     head = age_head(state.staleness_s)
     if not state.holders:

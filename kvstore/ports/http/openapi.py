@@ -12,6 +12,7 @@ from kvstore import units
 from kvstore.base.encoding import api
 from kvstore.base.http.messages import reason_of
 from kvstore.ports.http.routes import ANY_USER, JOIN, PER_OPERATION, PUBLIC, Route
+from kvstore.store.locks.queue import ENTRIES_MAX
 
 Schema = dict[str, Any]
 
@@ -34,10 +35,12 @@ _HEADERS: Final[dict[str, Schema]] = {
     "If-Match": {"type": "string", "pattern": r'^(\*|"[0-9]+")$'},
     "KV-Attempt": {"type": "integer", "minimum": 1, "maximum": api.INT64_MAX},
     "KV-Fill": {"type": "string", "pattern": "^1$"},
+    "KV-Holder": {"type": "string", "pattern": "^1$"},
     "KV-Partial": {"type": "string", "pattern": "^1$"},
     "KV-Request-Id": _matching(api.REQUEST_ID),
     "KV-Session": _matching(api.SESSION),
     "KV-Timeout": _PARAMETERS["duration"],
+    "KV-Waiters": {"type": "integer", "minimum": 0, "maximum": ENTRIES_MAX},
 }
 _GRANTS: Final = {
     PUBLIC: "Needs no authentication.",

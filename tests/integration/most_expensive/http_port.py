@@ -531,7 +531,7 @@ def locks_and_elections(http):
         http(leave, name, token)
     permit = {"ttl": "1h", "permits": locks.PERMITS_MAX, "value": "\0" * locks.VALUE_BYTES_MAX}
     tokens = [http("lock", name, body=permit)["token"] for _ in range(locks.PERMITS_MAX)]
-    holders = http("lock_holder", name, waiters=1000)["holders"]
+    holders = http("lock_holder", name, headers={"KV-Waiters": "1000"})["holders"]
     assert len(holders) == len(tokens)
     http("lock_free", name, fence=holders[-1]["fence"])
     for token in tokens[:-1]:

@@ -29,7 +29,7 @@ LARGE_ITEMS = 30
 
 def rows_of_lock(take, show, keep, leave, free):
     return {
-        free: lambda h: h(free, name := h.held(take)[0], fence=h(show, name, waiters=5)["fence"]),
+        free: lambda h: h(free, name := h.held(take)[0], fence=h(show, name)["fence"]),
         take: lambda h: h.held(take),
         show: lambda h: h(show, h.held(take)[0]),
         keep: lambda h: h(keep, *h.held(take)),

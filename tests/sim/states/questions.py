@@ -28,6 +28,8 @@ BY_NAME = {
     "Last-Event-ID": [{"Last-Event-ID": "row"}],
     "KV-Fill": [{"KV-Fill": "1"}],
     "KV-Partial": [{"KV-Partial": "1"}],
+    "KV-Holder": [{"KV-Holder": "1"}],
+    "KV-Waiters": [{"KV-Waiters": "5"}],
     "KV-Poll": [{"KV-Poll": "0", "Idempotency-Key": "{name}"}],
     # These go with KV-Session, or ask a node to refuse unless it leads.
     **{name: [] for name in ("KV-Sequence", "KV-Acked-Below", "KV-Attempt", "KV-Since", "KV-Epoch")},

@@ -4,15 +4,16 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import pytest
 
 from kvstore.client import Client, Conflict, LockLost
-from kvstore.client.coordination import ALL_WAITERS, LOCK_RENEWAL_S_MAX
+from kvstore.client.coordination import ALL_WAITERS, LOCK_RENEWAL_S_MAX, HeldClaim
 from kvstore.store.locks.queue import ENTRIES_MAX
 from tests.support.either_client import cluster, kv  # noqa: F401
 from tests.support.processes import until
-from tests.support.virtual_client import in_virtual_time
+from tests.support.virtual_client import VirtualConnections, in_virtual_time
 
 
 def test_a_lock_of_a_namespace_is_shown_and_freed_and_its_namesake_stays(kv, cluster):
@@ -61,3 +62,45 @@ async def test_a_holder_with_a_long_ttl_soon_learns_and_keeps_its_other_locks(kv
     with pytest.raises(LockLost, match="an administrator has freed it"):
         await freed.release()
     await kept.release()
+
+
+@in_virtual_time
+async def test_frequent_renewals_still_have_the_time_that_the_ttl_allows(kv, cluster):
+    held = await kv.lock("jobs", ttl=48).acquire()
+    VirtualConnections.of(kv, cluster, lambda: 7.0, lambda node, keys: False)
+    await asyncio.sleep(50)
+    assert held.is_held
+    VirtualConnections.of(kv, cluster, lambda: 0.001, lambda node, keys: False)
+    await held.release()
+
+
+@in_virtual_time
+async def test_a_lock_that_expires_while_its_release_is_under_way_was_not_lost(kv, cluster):
+    def stall(seen):
+        if seen.method == "DELETE":
+            asyncio.get_running_loop().jump(1.9)
+
+    async with kv.lock("jobs", ttl=1) as held:
+        cluster.before = stall
+    assert not held.lost.is_set()
+
+
+@in_virtual_time
+async def test_a_block_that_ends_between_two_checks_of_its_renewer_was_not_lost(kv, cluster):
+    """The blocking client's renewer is a thread, which may be preempted there."""
+    held = await kv.lock("jobs", ttl=60).acquire()
+    claim = held._renewer.claim
+    renewing, remaining_s = claim.keep(kv._driver.core), HeldClaim.remaining_s
+    next(renewing)
+    ends_first = property(lambda self: self.end() or remaining_s.fget(self))
+    with patch.object(HeldClaim, "remaining_s", ends_first), pytest.raises(StopIteration):
+        renewing.send(kv._driver.event())
+    assert claim.why_lost is None
+
+
+def test_only_the_revoking_of_anothers_lease_is_audited(kv):
+    with kv.grant(60, id="own"):
+        kv.grant(60, id="ended").revoke()
+        kv.revoke(kv.grant(60, id="foreign").id)
+    lines = kv.fetch("GET", "/v1/audit?match=revoke")["lines"]
+    assert [each["facts"]["subject"] for each in lines] == ["foreign"]

@@ -32,7 +32,7 @@ ETCD = {
         Range RangeStream Watch LeaseTimeToLive LeaseLeases MemberList Status Alarm AuthStatus Leader Observe
         Check""",
     "programs do it all day": """
-        Put LeaseGrant LeaseKeepAlive Authenticate Lock Unlock Campaign Proclaim Resign""",
+        Put LeaseGrant LeaseRevoke LeaseKeepAlive Authenticate Lock Unlock Campaign Proclaim Resign""",
 }
 REDIS = {"programs do it all day": "publish spublish script|load"}
 
@@ -66,15 +66,12 @@ def test_etcd_names_the_user_of_each_ranged_delete_that_ran() -> None:
     node.call("DeleteRange", key=b"/a/", range_end=b"/a0", token=token)
     ran, other = ({"request_delete_range": {"key": key, "range_end": b"/x"}} for key in (b"/b\n", b"/c"))
     node.call("Txn", success=[{"request_txn": {"success": [ran]}}], failure=[other], token=token)
-    node.call("LeaseGrant", TTL=60, ID=255, token=token)
-    node.call("LeaseRevoke", ID=255, token=token)
     node.call("Compact", revision=2, token=token_of("root"))
     node.call("Defragment", token=token_of("root"))
     lines = node.api.service.backend.access.audit.report(AuditRequest(0, 9, " etcd ")).lines
     assert [(line.user, line.facts) for line in lines[:-2]] == [
         ("ann", {"prefix": "/a/", "deleted": "1"}),
         ("ann", {"start": "/b\\n", "end": "/x", "deleted": "0"}),
-        ("ann", {"subject": "00000000000000ff"}),
     ]
     assert {line.action for line in lines} == {method.audit for method in METHODS.values()} - {""}
 

@@ -78,9 +78,7 @@ METHODS: Final = {
         _method("etcdserverpb.KV/Compact", "kv/compaction", messages="Compaction", audit="etcd compact"),
         _method("etcdserverpb.Watch/Watch", "watch", streams="both"),
         _method("etcdserverpb.Lease/LeaseGrant", "lease/grant"),
-        _method(
-            "etcdserverpb.Lease/LeaseRevoke", "lease/revoke", "kv/lease/revoke", audit="etcd lease revoke"
-        ),
+        _method("etcdserverpb.Lease/LeaseRevoke", "lease/revoke", "kv/lease/revoke"),
         _method("etcdserverpb.Lease/LeaseKeepAlive", "lease/keepalive", streams="both"),
         _method("etcdserverpb.Lease/LeaseTimeToLive", "lease/timetolive", "kv/lease/timetolive"),
         _method("etcdserverpb.Lease/LeaseLeases", "lease/leases", "kv/lease/leases"),

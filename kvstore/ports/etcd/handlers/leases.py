@@ -24,9 +24,7 @@ async def grant(call: EtcdCall, request: Message) -> Message:
 
 @handlers.add("LeaseRevoke")
 async def revoke(call: EtcdCall, request: Message) -> Message:
-    with call.begin_act().note(subject=f"{request.ID:016x}"):  # as etcdctl writes it
-        revision = await call.service.leases.revoke(call, request.ID)
-    return pb.LeaseRevokeResponse(header=call.header(revision))
+    return pb.LeaseRevokeResponse(header=call.header(await call.service.leases.revoke(call, request.ID)))
 
 
 @handlers.add("LeaseTimeToLive")

@@ -50,6 +50,8 @@ export function locks(page) {
 }
 
 const pathOf = (kind, name) => `v1/${kind}/${segment(name)}`;
+const read = (kind, name, waiters, signal) =>
+  request("GET", pathOf(kind, name), { headers: { "KV-Waiters": waiters }, signal });
 
 /** Returns null if the lock has been released since the scan. */
 async function stateOf(kind, item, signal) {
@@ -57,7 +59,7 @@ async function stateOf(kind, item, signal) {
   // A browser cannot ask for these names. The key has the first holder's value, and its revision is the fence.
   if (name === "." || name === "..") return { ...item, name, fence: item.revision, ttl_ms: null };
   try {
-    return { ...(await get(pathOf(kind, name), { waiters: WAITERS_IN_ROW_MAX }, signal)), name };
+    return { ...(await read(kind, name, WAITERS_IN_ROW_MAX, signal)), name };
   } catch (error) {
     if (error.status === 404) return null;
     throw error;
@@ -89,7 +91,7 @@ function waitersOf(kind, { name, waiting, waiters }) {
   const line = (each) => h("div", valueOf(each), each.waited_ms !== null && muted(` for ${duration(each.waited_ms)}`));
   const all = async () => {
     try {
-      const found = await get(pathOf(kind, name), { waiters: WAITERS_MAX });
+      const found = await read(kind, name, WAITERS_MAX);
       const rows = found.waiters.map((each, at) => [at + 1, valueOf(each), duration(each.waited_ms)]);
       inspect("Waiters", table(["Place", "Waiter", "#Waiting for"], rows, "Nobody waits any more."));
     } catch (error) {

@@ -39,7 +39,7 @@ class Freeing(Part):
         return self._has_changed(self.cluster.counts.get("locks freed", 0))
 
     def _fences(self) -> list[int]:
-        ended, shown = set(self._ended), self.site.json("GET", f"{PATH}?waiters=5")
+        ended, shown = set(self._ended), self.site.json("GET", PATH)
         fences = [each["fence"] for each in shown.get("holders", [shown]) if each]
         if not ended.isdisjoint(fences):
             self.harm.fail(f"a holder is shown after its end: {fences}")

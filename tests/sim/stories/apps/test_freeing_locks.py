@@ -35,7 +35,7 @@ def granted(pending: Pending) -> Any:
 
 
 def shown(script: Script, path: str = PATH, waiters: int = 9) -> Any:
-    return json.loads(script.ask(N3, "GET", f"{path}?waiters={waiters}").body)
+    return json.loads(script.ask(N3, "GET", path, b"", {"KV-Waiters": str(waiters)}).body)
 
 
 def free(script: Script, fence: int, path: str = PATH, at: NodeId = N3, **headers: str) -> int:
