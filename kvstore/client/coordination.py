@@ -257,15 +257,12 @@ class ClaimQueue(NamedTuple):
         return ApiCall(Kind.READ, "GET", self.path, _is_taken, key=self.key, absent=("key-not-found",))
 
     def info(self) -> ApiCall[LockInfo | None]:
-        return ApiCall(
-            Kind.READ,
-            "GET",
-            self.path,
-            _lock_info,
-            headers=(("KV-Waiters", str(ALL_WAITERS)),),
-            key=self.key,
-            absent=("key-not-found",),
-        )
+        return self.members(_lock_info, absent=("key-not-found",))
+
+    def members[T](self, decode: Callable[[Reply], T], absent: tuple[str, ...] = ()) -> ApiCall[T]:
+        """Read all holders and waiters."""
+        headers = (("KV-Waiters", str(ALL_WAITERS)),)
+        return ApiCall(Kind.READ, "GET", self.path, decode, headers=headers, key=self.key, absent=absent)
 
     def free(self, fence: int) -> ApiCall[None]:
         """Remove the holder that has this fence. Raises Conflict."""
@@ -618,9 +615,9 @@ class HeldClaim:
                 core.sites.tick((yield Sleep(sites.TICK_S)).now)
                 continue
             event = yield self._pause(due_s)
-            while not self._is_over:
+            while True:
                 left_s = self.remaining_s
-                if self._is_over:  # The holder's thread has just ended the claim, which is no loss.
+                if self.is_over:  # Last, because the holder's thread may end the claim at any moment.
                     return
                 if left_s <= 0:
                     self.end(LockLost(_MOVED if self.is_left_behind else "it could not be renewed in time"))

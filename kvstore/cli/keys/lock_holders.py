@@ -16,7 +16,7 @@ from kvstore.errors import Conflict, NotFound
 def show_holders(settings: Settings, queue: ClaimQueue, what: str) -> None:
     with settings.client() as client:
         try:
-            found = client._driver.call(queue.info()._replace(decode=codec.document, absent=()), None)
+            found = client._driver.call(queue.members(codec.document), None)
         except NotFound:
             raise Failure(f"{what} is free", exit_codes.NOT_FOUND) from None
     info, form = lock_info_of(found), settings.form()
