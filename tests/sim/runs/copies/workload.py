@@ -95,6 +95,7 @@ class Workload:
         past = root.http("PUT", "/v1/kv/past", "1")["revision"]
         root.http("PUT", "/v1/kv/past-revision", past)
         root.http("DELETE", "/v1/kv/past", identity="once")
+        root.http("DELETE", "/v1/kv/past")  # If this method is repeated, that one only replays its result.
         set_mode(root)
 
     def run(self) -> None:
