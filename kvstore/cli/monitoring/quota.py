@@ -117,23 +117,28 @@ def rm(settings: Settings, name: str) -> None:
 @quota.command()
 @click.argument("prefix", default="")
 @click.option("--etcd", "is_etcd", is_flag=True, help="PREFIX is one of etcd's keys.")
+@click.option("--queues", "of_queues", is_flag=True, help="PREFIX is one of queues' names: count their jobs.")
 @click.option("--redis", type=click.IntRange(0, 15), metavar="N", help="Look into this Redis database.")
 @click.option("--delimiter", help="What ends a group's prefix.  [default: /, or : with --redis]")
-def usage(settings: Settings, prefix: str, is_etcd: bool, redis: int | None, delimiter: str | None) -> None:
+def usage(
+    settings: Settings, prefix: str, is_etcd: bool, of_queues: bool, redis: int | None, delimiter: str | None
+) -> None:
     """Show the largest prefixes one level below PREFIX, with or without quotas. This reads all their keys.
 
+    Jobs are not among the keys below a PREFIX: --queues counts them.
     On a terminal and in JSON, it also shows what takes each node's disk: live data, history and log.
 
     \b
     Examples:
       kvctl quota usage
       kvctl quota usage logs/
+      kvctl quota usage --queues shop/
       kvctl quota usage --etcd /registry/
       kvctl quota usage --redis 0
     """
-    if is_etcd and redis is not None:
-        raise click.UsageError("give either --etcd or --redis")
-    scope = {"etcd" if is_etcd else "prefix": os.fsencode(prefix)}
+    if is_etcd + of_queues + (redis is not None) > 1:
+        raise click.UsageError("give only one of --etcd, --queues and --redis")
+    scope = {"etcd" if is_etcd else "queues" if of_queues else "prefix": os.fsencode(prefix)}
     ending = None if delimiter is None else os.fsencode(delimiter)
     target = codec.query("/v1/usage", delimiter=ending, redis=redis, **scope)
     with closing(settings.driver(USAGE_S, is_long=True)) as driver:
@@ -142,11 +147,15 @@ def usage(settings: Settings, prefix: str, is_etcd: bool, redis: int | None, del
         rows = ([_group(each, redis), _bytes(each["bytes"]), each["keys"]] for each in found["groups"])
         output.table(["PREFIX", "BYTES", "KEYS"], rows)
         settings.hint(f"in all {_bytes(found['bytes'])} in {found['keys']} keys")
+        if prefix and "prefix" in scope and redis is None:
+            settings.tell("this leaves out the jobs of queues with this prefix; --queues counts them")
         for node, disk in found.get("disks", {}).items():
             live, history, log = (_bytes(disk[f"{kind}_bytes"]) for kind in ("live", "history", "log"))
             settings.hint(f"disk of {node}: live data {live}, history {history}, log {log}")
     else:
         settings.show(found)
+    if sum(each["bytes"] for each in found["groups"]) < found["bytes"]:
+        settings.tell(f"these are only the {len(found['groups'])} largest prefixes; give a longer PREFIX")
     if not found["complete"]:
         step = "give a longer --timeout or a longer prefix, or see `kvctl doctor`"
         raise Failure("time ran out, so these numbers are too low", exit_codes.CHECK_FAILED, step)

@@ -11,7 +11,7 @@ import msgspec
 from kvstore.errors import InvalidArgument, TooLarge
 from kvstore.reserved import ETCD_KEYS, RESERVED
 from kvstore.rules.access.grants import REDIS_DATABASES
-from kvstore.store.queues.layout import Layout
+from kvstore.store.queues.layout import Layout, items_of_queues
 from kvstore.store.redis.space import prefix_of
 
 QUOTAS_MAX: Final = 64
@@ -38,7 +38,7 @@ class Quota(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
         if self.queue is not None:
             return Layout(self.queue.encode()).items
         if self.queue_prefix is not None:
-            return Layout(self.queue_prefix.encode()).items.removesuffix(b"}/")
+            return items_of_queues(self.queue_prefix.encode())
         if self.redis is not None:
             return prefix_of(self.redis)
         return (self.prefix or "").encode() if self.etcd is None else ETCD_KEYS + self.etcd.encode()

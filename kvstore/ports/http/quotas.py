@@ -72,6 +72,7 @@ async def quota_delete(exchange: Exchange, encoded_name: str) -> None:
     parameters=(
         Parameter("prefix", "bytes", "Only the keys with this prefix."),
         Parameter("etcd", "bytes", "Only etcd's keys with this prefix."),
+        Parameter("queues", "bytes", "Only the jobs and schedules of the queues with this prefix."),
         Parameter("redis", "integer", "Only the keys of this Redis database, which `prefix` may narrow."),
         Parameter(
             "delimiter", "bytes", "What ends a group's prefix. The default is `/`, or `:` with `redis`."
@@ -88,6 +89,9 @@ async def usage(exchange: Exchange) -> None:
     redis = api.integer_of(query, "redis", 0, REDIS_DATABASES - 1)
     if "etcd" in query and redis is not None:
         raise InvalidArgument("give either redis or etcd, not both", parameter="etcd")
+    if "queues" in query and query.keys() & {"prefix", "etcd", "redis"}:
+        raise InvalidArgument("give queues without prefix, etcd and redis", parameter="queues")
     delimiter = query.get("delimiter", b"/" if redis is None else b":")
-    prefix = ETCD_KEYS + query["etcd"] if "etcd" in query else query.get("prefix", b"")
-    exchange.reply(await exchange.service.quotas.usage(exchange, prefix, delimiter, redis))
+    prefix = ETCD_KEYS + query["etcd"] if "etcd" in query else query.get("queues", query.get("prefix", b""))
+    quotas = exchange.service.quotas
+    exchange.reply(await quotas.usage(exchange, prefix, delimiter, redis, of_queues="queues" in query))

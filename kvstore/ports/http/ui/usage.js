@@ -33,6 +33,7 @@ export function usage(page) {
       h("div", !found.complete && h("p.notice.warning", "Time ran out, so these numbers are too low.")),
       table(["Prefix", "#Size", "#Keys"], rows, found.complete ? none : "No key was read."),
       rows.length > 0 && h("p.progress", `In all ${size(found.bytes)} in ${plural(found.keys, "key")}.`, largest),
+      space === "keys" && prefix && h("p.muted", "Jobs are left out. The top level has a row for each queue."),
     );
   });
   const title = space === "etcd" ? "Usage of etcd's keys" : space === "redis" ? `Usage of Redis ${database}` : "Usage";

@@ -94,6 +94,42 @@ def test_usage_has_a_row_for_each_queue(run: Run) -> None:
     assert [line.split()[:2] for line in lines[1:3]] == [["(queue)", "a/{b}"], ["(queue)", "mail"]]
 
 
+def test_usage_counts_the_queues_of_each_tenant_as_their_quota_does(run: Run) -> None:
+    def groups(*arguments: str) -> dict[str, tuple[int, int]]:
+        found = json.loads(run("quota", "usage", *arguments, "-o", "json").stdout)["groups"]
+        return {each["prefix"]: (each["bytes"], each["keys"]) for each in found}
+
+    for command in (
+        "put t/{a}/mail job --delay 1h",
+        "put t/{a}/sms job",
+        "schedule t/{a}/sms nightly job --every 1h --once",
+        "put t/b/mail job --delay 1h",
+        "put other job",
+    ):
+        done = run("queue", *command.split())
+        assert done.exit_code == 0, done.stderr
+    used = {}
+    for name, tenant in (("a", "t/{a}/"), ("b", "t/b/")):
+        row = json.loads(
+            run("quota", "set", name, "--queue-prefix", tenant, "--keys", "9", "-o", "json").stdout
+        )
+        used[tenant] = (row["used_bytes"], row["used_keys"])
+    assert groups("--queues", "t/") == used
+    assert groups("--queues", "t/{a}/").keys() == {"t/{a}/mail", "t/{a}/sms"}
+    assert groups()["t/b/mail"] == used["t/b/"]
+    assert "--queues counts them" in run("quota", "usage", "t/").stderr
+    assert run("quota", "usage", "--queues", "--etcd").exit_code == 2
+
+
+def test_usage_says_into_a_pipe_that_it_has_cut_the_list(run: Run, cluster: LiveCluster) -> None:
+    cluster.fill({b"us/%d/k" % each: b"v" for each in range(quotas.GROUPS_MAX)})
+    assert "largest" not in run("quota", "usage", "us/").stderr
+    cluster.fill({b"us/more/k": b"v"})
+    for form in ("table", "json"):
+        assert "only the 100 largest prefixes" in run("quota", "usage", "us/", "-o", form).stderr
+    assert run("quota", "usage", "us/", "-q").stderr == ""
+
+
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     few_rows(
