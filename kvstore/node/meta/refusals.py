@@ -19,7 +19,7 @@ from kvstore.rules.access.caller import Caller
 GROUPS_MAX: Final = 1_000
 """The maximum number of groups. Refusals that would need a further group are counted together."""
 NO_CREDENTIALS: Final = "a name"
-"""Reported in place of the missing grant for an unauthenticated request. Scripts read this value."""
+"""`GET /v1/auth` has this in place of the missing grant of an unauthenticated request. Scripts read it."""
 
 
 class RefusalGroup(msgspec.Struct):
@@ -73,7 +73,8 @@ class RefusalLog:
 
     def _log(self, group: RefusalGroup) -> None:
         action, outcome = ("would refuse", "allowed") if self._is_observed else ("refused", Denied.code)
-        facts = {"missing": group.grant, "count": group.count - group.logged}
+        missing = "valid credentials" if group.grant == NO_CREDENTIALS else group.grant
+        facts = {"missing": missing, "count": group.count - group.logged}
         self._audit.write(
             Act(self._audit, group.since_ms, action, group.user, group.address, facts, outcome=outcome)
         )

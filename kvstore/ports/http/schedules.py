@@ -90,6 +90,7 @@ async def schedule_put(exchange: Exchange, name: str, schedule: str) -> None:
 async def schedule_delete(exchange: Exchange, name: str, schedule: str) -> None:
     """Remove a schedule of a queue. The jobs that it has put stay."""
     queue, decoded = queue_of(exchange, name), api.percent_decoded(schedule, "the schedule's name")
+    exchange.act.note(schedule=decoded)
     is_removed = await exchange.service.schedules.remove(queue, decoded)
     exchange.act.totals["deleted"] = int(is_removed)
     reply_to_write(exchange, queue, ScheduleRemoved(removed=is_removed))

@@ -82,3 +82,10 @@ def test_a_token_in_the_wrong_place_stays_out_of_the_log(caplog: pytest.LogCaptu
     for target in (f"/v1/users/{token}", f"/v1/users/root?token={token}"):
         settled(node, node.ask("DELETE", target, **as_user("root")))
     assert (len(caplog.records), token in caplog.text) == (2, False)
+
+
+def test_a_request_without_a_token_is_logged_in_plain_words() -> None:
+    node = secured_etcd()
+    settled(node, node.ask("GET", "/v1/info"))
+    [line] = node.api.service.backend.access.audit.report(AuditRequest(0, 9, "refused")).lines
+    assert line.facts["missing"] == "valid credentials"

@@ -60,6 +60,16 @@ def test_a_search_finds_a_node_and_anonymous_and_says_that_there_is_more() -> No
     assert [_recent(script, each)["more"] for each in queries] == [True, False, True, False]
 
 
+def test_a_cancel_names_its_job_and_an_unschedule_its_schedule() -> None:
+    script = _started()
+    script.ask(N1, "POST", "/v1/queues/q/cancel?id=7")
+    script.ask(N1, "DELETE", "/v1/schedules/q/nightly")
+    assert _lines(script) == [
+        ("queue cancel", {"subject": "q", "id": "7", "deleted": "0"}, "ok"),
+        ("queue unschedule", {"subject": "q", "schedule": "nightly", "deleted": "0"}, "ok"),
+    ]
+
+
 def test_a_key_finds_the_ranges_in_which_it_lies_and_a_text_does_not() -> None:
     script = _started()
     long = "x" * 300
