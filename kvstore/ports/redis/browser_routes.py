@@ -44,10 +44,12 @@ class RedisKeys(TypedDict):
 
 class RedisMember(TypedDict):
     """One item of a collection. Its `parts` are a hash's field and value, a zset's member and score, a stream
-    entry's id, fields and values, or else one element. `part_count` includes any parts left out."""
+    entry's id, fields and values, or else one element. `part_count` includes any parts left out. `digest`
+    is a hash of the whole item, however it was cut."""
 
     parts: list[RedisPart]
     part_count: int
+    digest: str
 
 
 class RedisContent(RedisKey):
@@ -105,8 +107,9 @@ async def redis_value(browser: Callable[[], Browser], exchange: Exchange, databa
         {
             "parts": [_named(exchange, value=value) | {"size": size} for value, size in parts],
             "part_count": count,
+            "digest": digest,
         }
-        for parts, count in members
+        for parts, count, digest in members
     ]
     exchange.reply(_key_of(exchange, summary) | {"members": rows, "next": _text_of(cursor)})
 

@@ -111,9 +111,9 @@ def test_a_long_member_can_be_read_whole_and_is_not_mistaken_for_another(page, d
     press(page, "Show all")
     expect(page.get_by_role("dialog").locator("pre")).to_have_text(long)
     press(page, "Close")
-    # The page stays as it is, while another element takes the place.
+    # The page stays as it is, while an element of the same size and beginning takes the place.
     page.route(lambda url: "/v1/redis/" in url and "member=" not in url, lambda route: route.abort())
-    database.lpush("long", "first")
+    database.linsert("long", "before", long, long.replace("end", "END"))
     press(page, "Show all")
     expect(page.get_by_role("dialog")).to_contain_text("The key has changed meanwhile")
 

@@ -141,9 +141,7 @@ function fieldList(words, member) {
 /** The node finds a member by its place on the page, which another may have taken since `cut` was read. */
 function showWhole(cut, item) {
   const member = item?.members[0];
-  const begins = ({ size }, at) =>
-    member.parts[at].size === size && field(member.parts[at], "value").startsWith(field(cut.parts[at], "value"));
-  const isSame = member?.part_count === cut.part_count && cut.parts.every(begins);
+  const isSame = Boolean(member?.digest) && member.digest === cut.digest;
   const content = isSame ? wholeMember(item.type, member) : h("p.notice.warning", "The key has changed meanwhile.");
   const title = isSame ? `The whole ${COLLECTIONS[item.type][0]}` : "Not found";
   parts.dialog(title, h("div.stack.whole", content, h("div.actions", parts.closer("Close"))));

@@ -59,7 +59,8 @@ def test_large_members_are_cut_and_come_one_at_a_time_if_they_must(node, client)
     for _ in range(9):
         client("RPUSH", "large", b"v" * (1 << 20))
     part = {"value": "v" * browsing.PART_BYTES_MAX, "size": 1 << 20}
-    assert pages(node, "value?key=large", "members")[0] == [{"parts": [part], "part_count": 1}]
+    [member] = pages(node, "value?key=large", "members")[0]
+    assert (member["parts"], member["part_count"]) == ([part], 1)
     client("XADD", "wide", "*", *range(100))
     [[entry]] = pages(node, "value?key=wide", "members")
     assert (len(entry["parts"]), entry["part_count"]) == (browsing.PARTS_MAX, 101)
