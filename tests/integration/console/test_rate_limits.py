@@ -70,7 +70,7 @@ def test_the_page_says_whom_a_policy_rejects_and_needs_no_endpoint_to_try_them(p
     expect(row_with(page, "token-bucket, burst 2")).to_contain_text("exportsenforced")
     rejected = page.get_by_role("region", name="Rejected in the last 5 to 6 minutes")
     expect(row_with(rejected, "exports").get_by_role("cell")).to_have_text(
-        ["exports", "3", f"user:{MARKUP} × 3"]
+        ["exports", "3", f"user:{MARKUP} × 3 Try this caller"]
     )
     outcome = page.get_by_role("status")
     for user, summary, verdict in (
@@ -83,3 +83,29 @@ def test_the_page_says_whom_a_policy_rejects_and_needs_no_endpoint_to_try_them(p
         for pattern in ("/export/", "POST /dump/*"):
             expect(row_with(outcome, pattern)).to_contain_text(verdict)
     api("DELETE", "/v1/limits/policies/exports")
+
+
+def test_a_rejected_caller_is_tried_as_shown_and_the_verdict_names_its_policies(page, api):
+    api(
+        "PUT", "/v1/limits/policies/reports", {"by": "user", "rate": "1/hour", "endpoints": ["POST /reports"]}
+    )
+    for caller in [{"user": "zoé", "endpoint": "POST /reports"}, {"ip": "2001:db8::2"}] * 2:
+        api("POST", "/v1/limits/check", caller)
+    page.goto("#/policies")
+    rejected, outcome = page.get_by_role("region", name="Rejected in the last"), page.get_by_role("status")
+    expect(rejected).to_contain_text("A node forgets its counts when it restarts")
+    rejected.get_by_text("ip:2001:db8::/64 × 1 Try").get_by_role("button", name="Try this caller").click()
+    expect(outcome).to_contain_text("Rejected by logins")
+    row_with(rejected, "reports").get_by_role("button", name="Try this caller").click()
+    expect(row_with(outcome, "POST /reports")).to_contain_text("rejected")
+    expect(outcome).to_contain_text("Counted by: api-minute, reports.")
+    for user, endpoint, verdict in (
+        ("user:zoé", "", 'leave out "user:"'),
+        ("zoé", "/reports", "Rejected on some endpoints"),
+        ("zoé", "/other", "No policy counts this request"),
+    ):
+        page.get_by_label("User").fill(user)
+        page.get_by_label("Endpoint", exact=True).fill(endpoint)
+        press(page, "Try")
+        expect(outcome).to_contain_text(verdict)
+    api("DELETE", "/v1/limits/policies/reports")

@@ -37,9 +37,21 @@ export function checkForm(key = "") {
   return element;
 }
 
+/** Fills the form `element` with a subject, like ["user:ann", "ip:2001:db8::/64"], and tries it. */
+export function trySubject(element, subject) {
+  for (const each of element.querySelectorAll("input")) {
+    each.value = subject.find((part) => part.startsWith(`${each.name}:`))?.slice(each.name.length + 1) ?? "";
+  }
+  const button = element.querySelector("button");
+  button.focus();
+  element.requestSubmit(button);
+}
+
 async function check(fields, submitter) {
   const given = Object.fromEntries(Object.entries(fields).filter(([, text]) => text));
   if (given.cost) given.cost = Number(given.cost);
+  // As the rejections show it: an IPv6 address is counted by its network.
+  if (given.ip) given.ip = given.ip.trim().replace(/^ip:/, "").replace(/\/64$/, "");
   const mayReadTokens = !isLimited() || scopesOf("gateway").length > 0;
   const token = given.key && mayReadTokens && (await tokenOf(given.key));
   if (token && Date.parse(token.expires_at) <= Date.now()) {
@@ -47,7 +59,7 @@ async function check(fields, submitter) {
   }
   const body = token ? asGateway(given, token) : given;
   // These come first, so that their failure cannot hide the verdict of a charge.
-  const patterns = body.endpoint ? { tried: [] } : await tryPatterns(body);
+  const patterns = body.endpoint && !body.endpoint.startsWith("/") ? { tried: [] } : await tryPatterns(body);
   const verdict = await (submitter?.name === "charge" ? written(() => post("check", body)) : post("peek", body));
   const rows = verdict.limits.map((each) => [brief(each.policy), ...numbersOf(each)]);
   const nothing = `No policy ${patterns.tried.length ? "for all endpoints " : ""}applies to this request.`;
@@ -55,12 +67,17 @@ async function check(fields, submitter) {
   const unread = "Your token lacks the grant gateway. If this key is a gateway token, its own limit is left out.";
   return [
     summary(verdict, patterns.tried),
+    ["user", "key", "endpoint"].map((kind) => given[kind]?.startsWith(`${kind}:`) && pastedNotice(kind, given[kind])),
     given.key && !mayReadTokens && h("p.notice.warning", unread),
     token && h("div.actions.start", muted("As the gateway token ", name(token.id), ". Its routes are not checked here:"), routes),
     table(["Policy", "#Remaining", "#Limit", "#Resets in"], rows, nothing),
     patternTable(patterns),
   ];
 }
+
+/** A name may really begin like a subject, so it is tried as it is. */
+const pastedNotice = (kind, text) =>
+  h("p.notice.warning", `This tried ${kind}:${text}. For the caller that is shown as ${text}, leave out "${kind}:".`);
 
 /** Finds the record of a gateway token by its secret, its hash or its id. Null if there is none. */
 async function tokenOf(key) {
@@ -85,12 +102,18 @@ function asGateway(given, { id, api_key: key, tier, rate_limit: rate, period }) 
   return { user: id, tier, ...given, key, limits };
 }
 
-/** Tries the endpoints of the policies that count this caller. A pattern covers itself, so it serves as one. */
+/** Tries the endpoints of the policies that count this caller. A pattern covers itself, so it serves as one.
+    If the caller has a path without a method, that path is tried with the methods of the patterns. */
 async function tryPatterns(body) {
   const { policies } = await get("v1/limits/policies");
   const counts = ({ by }) => [by].flat().every((each) => ["all", "endpoint"].includes(each) || each in body);
+  const withMethod = (pattern) => (pattern.startsWith("/") ? [] : pattern.split("/")[0] + body.endpoint);
+  const endpointsOf = (document) => {
+    const patterns = document?.endpoints && counts(document) ? [document.endpoints].flat() : [];
+    return body.endpoint ? [...new Set(patterns.flatMap(withMethod))] : patterns;
+  };
   const pairs = Object.entries(policies).flatMap(([policy, document]) =>
-    (document?.endpoints && counts(document) ? [document.endpoints].flat() : []).map((each) => [policy, each]),
+    endpointsOf(document).map((each) => [policy, each]),
   );
   const attempt = async ([policy, endpoint]) => {
     const verdict = await post("peek", { ...body, endpoint });
@@ -106,6 +129,8 @@ function summary(verdict, tried) {
   const shadows = (verdict.shadow ?? []).map(
     (each) => ` The shadow policy ${each.policy} would ${each.allowed ? "allow" : "reject"} it.`,
   );
+  const matched = new Set([...verdict.limits, ...(verdict.shadow ?? []), ...tried].map((each) => each.policy));
+  if (verdict.allowed && !matched.size) return h("p", badge("quiet", "Not limited"), " No policy counts this request.");
   const allowed = tried.every((each) => each.isAllowed)
     ? badge("good", "Allowed")
     : badge("warning", "Rejected on some endpoints");
@@ -114,6 +139,7 @@ function summary(verdict, tried) {
     verdict.allowed ? allowed : [badge("bad", "Rejected"), " by ", brief(verdict.policy), "."],
     wait > 0 && ` Wait ${duration(wait)}.`,
     shadows,
+    matched.size > 0 && [" Counted by: ", [...matched].map((each, at) => [at > 0 && ", ", brief(each)]), "."],
   );
 }
 

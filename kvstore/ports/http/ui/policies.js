@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 import { fromText } from "./bytes.js";
-import { checkForm } from "./checks.js";
+import { checkForm, trySubject } from "./checks.js";
 import { command } from "./commands.js";
 import { documentPage, documentTable } from "./documents.js";
 import { h, patch } from "./dom.js";
@@ -10,7 +10,7 @@ import { count } from "./format.js";
 import { isLimited } from "./grants.js";
 import { unanswered } from "./lists.js";
 import { poll } from "./live.js";
-import { address, badge, brief, card, empty, heading, list, muted, name, table, unfolding } from "./parts.js";
+import { address, badge, brief, button, card, empty, heading, list, muted, name, table, unfolding } from "./parts.js";
 import { ID_CHARACTERS } from "./tokens.js";
 
 const PATH = "v1/limits/policies";
@@ -32,12 +32,13 @@ export function policies(page) {
     ],
     none: ["No policies. ", command("kvctl limit apply limits.yaml"), " stores those of a file."],
   });
-  return [heading("Rate limits"), listing, rejections(page), card("Try a check", checkForm(page.query.key))];
+  const form = checkForm(page.query.key);
+  return [heading("Rate limits"), listing, rejections(page, form), card("Try a check", form)];
 }
 
 const burstOf = ({ burst, rate }) => (burst ?? rate) > 0 && [", burst ", brief(burst ?? rate)];
 
-function rejections(page) {
+function rejections(page, form) {
   const content = h("div.stack");
   // The error above the page is that of the policies, which need a majority. These counts do not.
   const report = (error) => error && patch(content, empty(`The counts cannot be read: ${error.message}.`));
@@ -47,10 +48,12 @@ function rejections(page) {
       const { rejections: rows, missing } = await get("v1/activity", {}, signal);
       if (!rows) return patch(content, empty("The nodes count rejections from feature level 9 on."));
       const help = "A shadow policy counts what it would reject. Rejections that a client repeats itself are left out.";
+      const cells = rows.map((row) => rejectionRow(row, form));
       patch(
         content,
         unanswered(missing),
-        table(["Policy", "#Rejected", "Most often"], rows.map(rejectionRow), "No check was rejected."),
+        table(["Policy", "#Rejected", "Most often"], cells, "No check was rejected."),
+        h("p.muted", "A node forgets its counts when it restarts, so they are too low for up to 6 minutes."),
         rows.length > 0 && h("p.muted", help),
       );
     });
@@ -58,14 +61,18 @@ function rejections(page) {
   return card("Rejected in the last 5 to 6 minutes", content);
 }
 
-function rejectionRow({ policy, count: total, subjects }) {
+function rejectionRow({ policy, count: total, subjects }, form) {
   const part = (text) => {
     // A gateway token's id is the beginning of its hash.
     const hash = text.match(/^(?:key:)?(sha256:[\da-f]{64})$/)?.[1];
     if (!hash) return unfolding(fromText(text));
     return h("a", { href: address("policies", { key: hash }) }, name(`key:${hash.slice(7, 7 + ID_CHARACTERS)}…`));
   };
-  const line = (each) => h("div", each.subject.map((text) => [part(text), " "]), muted(`× ${count(each.count)}`));
+  // The form cannot repeat a limit that was given in a check.
+  const retry = (subject) =>
+    policy !== null && [" ", button("Try this caller", () => trySubject(form, subject), "link")];
+  const line = ({ subject, count: times }) =>
+    h("div", subject.map((text) => [part(text), " "]), muted(`× ${count(times)}`), retry(subject));
   const others = subjects.reduce((left, each) => left - each.count, total);
   return [
     policy === null ? muted("gateway tokens, and limits given in checks") : unfolding(fromText(policy)),
