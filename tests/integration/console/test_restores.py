@@ -113,6 +113,21 @@ def test_a_version_whose_time_and_lease_have_ended_needs_new_ones(page, api):
     assert 3_600_000 < item["ttl_ms"] <= 7_200_000
 
 
+def test_an_expired_version_says_what_to_type_and_comes_back_for_ever(page, api):
+    api("PUT", "/v1/kv/ran-out?ttl=100ms", b"good", "text/plain")
+    api("DELETE", "/v1/kv/ran-out")
+    page.goto("#/key?key=ran-out")
+    press(page, "Restore this version")
+    press(page, "Save")
+    ttl = page.get_by_label("Time to live")
+    expect(ttl).to_have_attribute("placeholder", 'type "for ever", or like 2 hours')
+    ttl.fill("for ever")
+    press(page, "Create it again")
+    expect(page.get_by_role("dialog")).to_have_count(0)
+    item = stored(api, b"ran-out")
+    assert (item["value"], item["ttl_ms"]) == (b"good", None)
+
+
 def test_the_list_of_versions_says_where_it_ends(page, api):
     api("POST", "/v1/batch", {"ops": [{"op": "put", "key": "often", "value": ""}] * 52})
     page.goto("#/key?key=often")

@@ -31,7 +31,7 @@ export function edit(key, item, onSaved, earlier = null) {
   const reasonOf = (current, hasExpired) => {
     const expiry = current && !earlier ? "is about to expire" : "has expired";
     const subject = earlier ? "This version" : "The key";
-    if (hasExpired) return `${subject} ${expiry}. Enter a new time to live, or "for ever".`;
+    if (hasExpired) return `${subject} ${expiry}. First type a new time to live, or the words "for ever".`;
     if (!current) return "The key was deleted meanwhile.";
     const note = earlier ? "" : " The fields that you have not changed now follow it.";
     return `${item ? "The key was changed meanwhile." : "The key exists already."}${note}`;

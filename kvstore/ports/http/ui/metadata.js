@@ -44,7 +44,8 @@ export function metadataInputs(first, earlier) {
   /** If the time to live that would be kept has run out, makes the user enter one, and returns true. */
   const askIfExpired = () => {
     if (isChanged(ttl) || (leftMs(source) ?? Infinity) >= LEFT_MS_MIN) return false;
-    Object.assign(ttl, { value: "", required: true });
+    // An empty field is refused, so that a second press cannot make the key permanent.
+    Object.assign(ttl, { value: "", required: true, placeholder: `type "${FOR_EVER}", or like 2 hours` });
     filled.set(ttl, null);
     return true;
   };
