@@ -7,21 +7,27 @@
 
 from __future__ import annotations
 
+import copy
 import pickle  # noqa: TID251 - Django's callers may cache any object; a grant must guard the prefix
+import warnings
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 
 from kvstore.client import Client, op, when
 from kvstore.client.arguments import INT64_MAX, INT64_MIN
-from kvstore.errors import Conflict, InvalidArgument, NotANumber, TooLarge
+from kvstore.errors import Conflict, DiskFull, InvalidArgument, NotANumber, QuotaExceeded, TooLarge
 
 TTL_S_MIN: Final = 0.1
 TTL_S_MAX: Final = 3650 * 24 * 3600
 """The default limits of the store. Django's callers know of none, so a timeout is moved into this range."""
+
+_CACHE_ENGINES: Final = ("kvstore.apps.django.sessions", "django.contrib.sessions.backends.cache")
+"""The session engines that have no other copy of a session."""
 
 _clients: list[tuple[Mapping[str, Any], Client]] = []
 """The clients of this process, with their options. Django makes a backend for each thread and each async
@@ -30,6 +36,9 @@ request, and closes it after each request. So no backend owns a client, and `clo
 
 class KvCache(BaseCache):  # type: ignore[misc]
     """The methods are those of `BaseCache`. Each raises the client's errors."""
+
+    _outdating: tuple[type[Exception], ...] = (TooLarge, QuotaExceeded, DiskFull)
+    """If a `set` is refused with one of these, it deletes the old value, which is out of date."""
 
     def __init__(self, location: object, params: Mapping[str, Any]) -> None:
         super().__init__(params)
@@ -42,6 +51,14 @@ class KvCache(BaseCache):  # type: ignore[misc]
             self._kv = _client_with(params.get("OPTIONS", {})).namespace(location)
         except (InvalidArgument, TypeError) as error:
             raise ImproperlyConfigured(f"KvCache at {location}: {error}") from error
+        _warn_if_it_covers_sessions(location)
+
+    def for_sessions(self) -> Self:
+        """Return a view that keeps the old value when the store is full. A session is no copy of other data,
+        and the request that could not change it fails."""
+        view = copy.copy(self)
+        view._outdating = (TooLarge,)
+        return view
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         item = self._kv.get(self.make_and_validate_key(key, version))
@@ -57,8 +74,8 @@ class KvCache(BaseCache):  # type: ignore[misc]
             return
         try:
             self._kv.put(self.make_and_validate_key(key, version), _encode(value), ttl=ttl_s)
-        except TooLarge:
-            self.delete(key, version)  # The old value is out of date, and no retry could replace it.
+        except self._outdating:
+            self.delete(key, version)
             raise
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
@@ -110,7 +127,9 @@ class KvCache(BaseCache):  # type: ignore[misc]
                 key: batch.put(self.make_and_validate_key(key, version), _encode(value), ttl=ttl_s)
                 for key, value in data.items()
             }
-        self.delete_many((key for key, put in puts.items() if isinstance(put.error, TooLarge)), version)
+        self.delete_many(
+            (key for key, put in puts.items() if isinstance(put.error, self._outdating)), version
+        )
         batch.settle()
         return []
 
@@ -148,6 +167,25 @@ class KvCache(BaseCache):  # type: ignore[misc]
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         await sync_to_async(self.delete_many)(keys, version)
+
+
+def _warn_if_it_covers_sessions(location: str) -> None:
+    """This is no system check, because Django imports a backend only after it has collected its checks."""
+    if not settings.configured or settings.SESSION_ENGINE not in _CACHE_ENGINES:
+        return
+    locations = {
+        alias: str(entry.get("LOCATION"))
+        for alias, entry in settings.CACHES.items()
+        if entry.get("BACKEND") == f"{__name__}.KvCache"
+    }
+    sessions = locations.pop(settings.SESSION_CACHE_ALIAS, "")
+    if sessions.startswith(location) and location in locations.values():
+        warnings.warn(
+            f"KvCache: clear() of the cache at {location} would log everybody out, because the sessions are "
+            f"at {sessions}. Give them a LOCATION that does not begin with another cache's",
+            RuntimeWarning,
+            stacklevel=1,
+        )
 
 
 def _client_with(options: Mapping[str, Any]) -> Client:

@@ -11,7 +11,7 @@ from django.core.exceptions import ImproperlyConfigured
 from kvstore.apps.django import cache as backend
 from kvstore.apps.django.cache import KvCache
 from kvstore.base.config import Limits
-from kvstore.client import Client, OutOfRange, TooLarge, Unavailable
+from kvstore.client import Client, OutOfRange, QuotaExceeded, TooLarge, Unavailable
 from tests.support.forks import in_child
 from tests.support.interception import Drop
 from tests.support.live_cluster import LiveCluster
@@ -157,6 +157,21 @@ def test_a_value_that_is_too_large_removes_the_old_one_and_raises(cache, size):
     with pytest.raises(TooLarge):
         cache.add("add", large)
     assert cache.get_many(keys) == {"beside": "new", "add": "old"}
+
+
+def test_a_full_quota_removes_the_old_value_and_raises(cache, cluster, monkeypatch):
+    monkeypatch.setattr("kvstore.node.meta.access.IN_FORCE_S", 0.06)
+    keys = ["set", "set_many", "add"]
+    cache.set_many(dict.fromkeys(keys, "old"))
+    cluster.ask("PUT", "/v1/quotas/site", {"prefix": PREFIX, "max_bytes": 1})
+    try:
+        with pytest.raises(QuotaExceeded):
+            cache.set("set", "new and longer")
+        with pytest.raises(QuotaExceeded):
+            cache.set_many({"set_many": "new and longer"})
+        assert cache.get_many(keys) == {"add": "old"}
+    finally:
+        cluster.ask("DELETE", "/v1/quotas/site")
 
 
 def test_many_keys_travel_in_batches(cache, cluster):

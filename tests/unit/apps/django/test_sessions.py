@@ -2,6 +2,8 @@
 
 import sys
 
+import pytest
+
 from tests.programs.running import output_of
 from tests.support.live_cluster import LiveCluster
 
@@ -34,3 +36,56 @@ def test_in_an_outage_it_raises_and_keeps_the_key_that_djangos_engine_forgets():
         cluster.stop()
         printed = output_of(sys.executable, "-c", PROGRAM, KVCTL_ENDPOINTS=endpoint)
     assert printed.splitlines() == ["{} None", "raised True", "raised True"]
+
+
+SETTINGS = """
+import sys
+from django.conf import settings
+
+backend = "kvstore.apps.django.cache.KvCache"
+caches = {alias: {"BACKEND": backend, "LOCATION": at} for alias, at in zip(["default", "s"], sys.argv[1:])}
+settings.configure(CACHES=caches, SESSION_ENGINE="kvstore.apps.django.sessions", SESSION_CACHE_ALIAS="s")
+"""
+AT_A_FULL_QUOTA = """
+from kvstore.apps.django.sessions import SessionStore
+from kvstore.client import Client, QuotaExceeded
+
+session = SessionStore()
+session["user"] = "ann"
+session.save()
+with Client.from_env(timeout=60) as kv:
+    kv.fetch("PUT", "/v1/quotas/sessions", {"prefix": "s/", "max_bytes": 1})
+session["cart"] = "x" * 100
+try:
+    session.save()
+except QuotaExceeded:
+    print(SessionStore(session.session_key).load())
+"""
+CHECK = """
+import warnings
+import django
+from django.core.checks import run_checks
+
+django.setup()
+with warnings.catch_warnings(record=True) as caught:
+    run_checks()
+print(any("log everybody out" in str(each.message) for each in caught))
+"""
+
+
+def test_a_session_outlasts_a_change_that_a_full_quota_refuses(monkeypatch):
+    monkeypatch.setattr("kvstore.node.meta.access.IN_FORCE_S", 0.06)
+    with LiveCluster(1) as cluster:
+        program = SETTINGS + AT_A_FULL_QUOTA
+        printed = output_of(sys.executable, "-c", program, "c/", "s/", KVCTL_ENDPOINTS=cluster.endpoints[0])
+    assert printed.strip() == "{'user': 'ann'}"
+
+
+@pytest.mark.parametrize(
+    ("cache", "sessions", "warns"), [("a/", "a/", True), ("a/", "a/s/", True), ("a/c/", "a/", False)]
+)
+def test_the_check_warns_if_clearing_a_cache_would_delete_the_sessions(cache, sessions, warns):
+    printed = output_of(
+        sys.executable, "-c", SETTINGS + CHECK, cache, sessions, KVCTL_ENDPOINTS="127.0.0.1:7401"
+    )
+    assert printed.strip() == str(warns)
