@@ -147,7 +147,9 @@ def test_timeouts_beyond_the_stores_limits_are_moved_into_them(cache, kv, cluste
 
 
 @pytest.mark.parametrize("size", [2**20, pytest.param(80 * 2**20, marks=pytest.mark.slow)])
-def test_a_value_that_is_too_large_removes_the_old_one_and_raises(cache, size):
+def test_a_value_that_is_too_large_removes_the_old_one_and_raises(cache, size, monkeypatch):
+    # After an attempt that has timed out, the client cannot know that nothing was stored.
+    monkeypatch.setattr("kvstore.client.transport.plan.ATTEMPT_S_MIN", 60)
     keys, large = ["set", "set_many", "beside", "add"], bytes(size)
     cache.set_many(dict.fromkeys(keys, "old"))
     with pytest.raises(TooLarge):
