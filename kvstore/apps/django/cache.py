@@ -7,11 +7,11 @@
 
 from __future__ import annotations
 
-import copy
 import pickle  # noqa: TID251 - Django's callers may cache any object; a grant must guard the prefix
+import re
 import warnings
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, Self
+from typing import Any, Final
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
@@ -28,6 +28,8 @@ TTL_S_MAX: Final = 3650 * 24 * 3600
 
 _CACHE_ENGINES: Final = ("kvstore.apps.django.sessions", "django.contrib.sessions.backends.cache")
 """The session engines that have no other copy of a session."""
+_SESSION_KEY: Final = re.compile(r"django\.contrib\.sessions\.cache[a-z0-9]+")
+"""The keys of those engines. Those of `cached_db` have an underscore."""
 
 _clients: list[tuple[Mapping[str, Any], Client]] = []
 """The clients of this process, with their options. Django makes a backend for each thread and each async
@@ -36,9 +38,6 @@ request, and closes it after each request. So no backend owns a client, and `clo
 
 class KvCache(BaseCache):  # type: ignore[misc]
     """The methods are those of `BaseCache`. Each raises the client's errors."""
-
-    _outdating: tuple[type[Exception], ...] = (TooLarge, QuotaExceeded, DiskFull)
-    """If a `set` is refused with one of these, it deletes the old value, which is out of date."""
 
     def __init__(self, location: object, params: Mapping[str, Any]) -> None:
         super().__init__(params)
@@ -52,13 +51,6 @@ class KvCache(BaseCache):  # type: ignore[misc]
         except (InvalidArgument, TypeError) as error:
             raise ImproperlyConfigured(f"KvCache at {location}: {error}") from error
         _warn_if_it_covers_sessions(location)
-
-    def for_sessions(self) -> Self:
-        """Return a view that keeps the old value when the store is full. A session is no copy of other data,
-        and the request that could not change it fails."""
-        view = copy.copy(self)
-        view._outdating = (TooLarge,)
-        return view
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         item = self._kv.get(self.make_and_validate_key(key, version))
@@ -74,7 +66,7 @@ class KvCache(BaseCache):  # type: ignore[misc]
             return
         try:
             self._kv.put(self.make_and_validate_key(key, version), _encode(value), ttl=ttl_s)
-        except self._outdating:
+        except _outdating(key):
             self.delete(key, version)
             raise
 
@@ -128,7 +120,7 @@ class KvCache(BaseCache):  # type: ignore[misc]
                 for key, value in data.items()
             }
         self.delete_many(
-            (key for key, put in puts.items() if isinstance(put.error, self._outdating)), version
+            (key for key, put in puts.items() if isinstance(put.error, _outdating(key))), version
         )
         batch.settle()
         return []
@@ -167,6 +159,12 @@ class KvCache(BaseCache):  # type: ignore[misc]
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         await sync_to_async(self.delete_many)(keys, version)
+
+
+def _outdating(key: Any) -> tuple[type[Exception], ...]:
+    """The refusals of a `set` after which the old value is deleted, because it is out of date. A session
+    stays when the store is full: it is no copy of other data, and the request that would change it fails."""
+    return (TooLarge,) if _SESSION_KEY.fullmatch(str(key)) else (TooLarge, QuotaExceeded, DiskFull)
 
 
 def _warn_if_it_covers_sessions(location: str) -> None:

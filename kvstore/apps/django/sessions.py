@@ -13,8 +13,6 @@ from typing import Any, Final
 from asgiref.sync import sync_to_async
 from django.contrib.sessions.backends import cache
 
-from kvstore.apps.django.cache import KvCache
-
 SESSION_KEY_LENGTH_MAX: Final = 200
 """A longer cookie counts as no session, because the store might refuse to look it up. Django's have 32."""
 
@@ -22,12 +20,8 @@ log = logging.getLogger("kvstore.apps.sessions")
 
 
 class SessionStore(cache.SessionStore):  # type: ignore[misc]
-    _cache: Any
-
     def __init__(self, session_key: str | None = None) -> None:
         super().__init__(session_key if len(session_key or "") <= SESSION_KEY_LENGTH_MAX else None)
-        if isinstance(self._cache, KvCache):
-            self._cache = self._cache.for_sessions()
 
     def load(self) -> dict[str, Any]:
         session: dict[str, Any] | None

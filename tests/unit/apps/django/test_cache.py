@@ -163,15 +163,17 @@ def test_a_value_that_is_too_large_removes_the_old_one_and_raises(cache, size, m
 
 def test_a_full_quota_removes_the_old_value_and_raises(cache, cluster, monkeypatch):
     monkeypatch.setattr("kvstore.node.meta.access.IN_FORCE_S", 0.06)
-    keys = ["set", "set_many", "add"]
+    session, copy = (f"django.contrib.sessions.{engine}k3y" for engine in ("cache", "cached_db"))
+    keys = ["set", "set_many", "add", session, copy]
     cache.set_many(dict.fromkeys(keys, "old"))
     cluster.ask("PUT", "/v1/quotas/site", {"prefix": PREFIX, "max_bytes": 1})
     try:
-        with pytest.raises(QuotaExceeded):
-            cache.set("set", "new and longer")
+        for key in ("set", session, copy):
+            with pytest.raises(QuotaExceeded):
+                cache.set(key, "new and longer")
         with pytest.raises(QuotaExceeded):
             cache.set_many({"set_many": "new and longer"})
-        assert cache.get_many(keys) == {"add": "old"}
+        assert cache.get_many(keys) == {"add": "old", session: "old"}
     finally:
         cluster.ask("DELETE", "/v1/quotas/site")
 
