@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.node.disk.maintenance import MaintenanceSettings
+from kvstore.node.replication import host
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.world import slow_apply
 
@@ -426,3 +427,20 @@ def test_damage_in_a_backlog_halts_the_replica():
     script.run_until(lambda: N3 in script.damaged(), 3.0, "n3 halts")
     assert "cannot be read" in script.damaged()[N3][0]
     script.check()
+
+
+@pytest.mark.slow
+def test_a_follower_that_fills_its_log_behind_a_thin_link_applies_in_each_period():
+    script, value = Script(), "v" * 4000
+    script.start()
+    script.lead(N1)
+    follower, leader = script.replica(N3), script.replica(N1).core
+    leader.settings = replace(leader.settings, append_bytes_max=len(value))
+    script.network.throttle([(N1, N3)], 0.25)
+    script.fill(N1, 300, value=value)
+    assert follower.core.last_index < leader.commit
+    while follower.core.last_index < leader.commit:
+        applied, period_s = follower.machine.applied, host.FILL_S_MAX + host.DEFER_S
+        script.run_until(
+            lambda before=applied: follower.machine.applied > before, 1.5 * period_s, "it applies"
+        )
