@@ -42,8 +42,12 @@ def process(cluster, request):
 
 
 def save_policies(process, file):
+    def is_saved():
+        check(user="saver")  # A limit may refuse it before the file is written.
+        return file.exists()
+
     with process(file=file) as check:
-        until(lambda: check(user="saver") and file.exists())
+        until(is_saved)
     wait_for_files()
 
 
