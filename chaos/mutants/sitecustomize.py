@@ -18,8 +18,8 @@ def replace(owner: Any, name: str, planted: Callable[..., Any]) -> None:
 def reads_without_quorum() -> None:
     """A leader serves reads at its commit index without confirming its leadership (thesis 6.4). It also does
     not step down without a quorum, because that would hide the bug most of the time."""
-    from kvstore.core.raft import leader
-    from kvstore.core.raft.core import Core
+    from kvstore.raft import leader
+    from kvstore.raft.core import Core
 
     def read(core: Any, context: int) -> None:
         if core.is_leader:
@@ -46,7 +46,7 @@ def reads_anywhere() -> None:
 
 def elects_anyone() -> None:
     """A vote is granted to a candidate whose log lacks committed entries (Raft 5.4.1)."""
-    from kvstore.core.raft.log import RaftLog
+    from kvstore.raft.log import RaftLog
 
     def is_up_to_date(self: Any, last_index: int, last_term: int) -> bool:
         return True
@@ -56,7 +56,7 @@ def elects_anyone() -> None:
 
 def acknowledged_by_one() -> None:
     """A leader commits the entries on its own disk without waiting for a quorum (Raft 5.3)."""
-    from kvstore.core.raft import leader
+    from kvstore.raft import leader
 
     def advance_commit(core: Any) -> None:
         index, commit = core.own_progress.match, core.commit

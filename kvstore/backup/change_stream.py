@@ -1,4 +1,4 @@
-"""Reads the change stream of a running cluster. `kvstore/core/backup/reader.py` makes the decisions."""
+"""Reads the change stream of a running cluster. `kvstore/backup_format/reader.py` makes the decisions."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from msgspec.structs import replace
 from kvstore.backup.clocks import skew_ms_in, skew_text
 from kvstore.backup.events import OnEvent, Trouble, ignore
 from kvstore.backup.outages import Outage
+from kvstore.backup_format.changes import Cut, Item, Position
+from kvstore.backup_format.reader import PAGES_AT_ONCE, Outcomes, Reader, Request, Steps, Wait
 from kvstore.base.interruptions import Latch
 from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.transport import codec
 from kvstore.client.transport.exchange import Reply
 from kvstore.client.transport.plan import ApiCall, Kind
-from kvstore.core.backup.changes import Cut, Item, Position
-from kvstore.core.backup.reader import PAGES_AT_ONCE, Outcomes, Reader, Request, Steps, Wait
 from kvstore.errors import KvError
 
 REPORT_S = 1.0

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from kvstore.backup.events import OnEvent, Trouble
+from kvstore.backup_format.blocks import Row
 from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
-from kvstore.core.backup.blocks import Row
 from kvstore.errors import KvError
 from kvstore.reserved import ETCD_KEYS, belongs_to_queue
 from kvstore.store.redis.space import NAME_AT, PREFIXES, database_of, is_named_key

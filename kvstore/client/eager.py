@@ -12,4 +12,4 @@ import msgpack
 from kvstore import reserved
 from kvstore.client import listed, results
 from kvstore.client.transport import probes, resolver, sites
-from kvstore.core.placement import hashing
+from kvstore.placement import hashing

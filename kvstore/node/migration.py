@@ -18,15 +18,15 @@ from msgspec.structs import replace
 
 from kvstore import levels
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.raft.quorum import majority
-from kvstore.core.wire.peer import Hello
 from kvstore.files import Files, join
 from kvstore.node.boot.identity import DataDirectory, DirectoryIdentity
 from kvstore.node.meta import map_updater
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.peers.handshake import Handshake, runs_below_oldest
+from kvstore.raft.quorum import majority
 from kvstore.rules.access import directory as users
 from kvstore.types import NodeId, machine_of
+from kvstore.wire.peer import Hello
 
 OPTION: Final = "--raise-without-majority"
 

@@ -6,8 +6,6 @@ from collections.abc import Callable
 from functools import partial
 
 from kvstore.base.config import Config
-from kvstore.core.wal import Key, Recovered, RecoveredReplica, Wal
-from kvstore.core.wire.boot_messages import ShardPlan
 from kvstore.errors import Corrupt, Fatal
 from kvstore.files import Files, join
 from kvstore.node.boot.identity import DataDirectory, DirectoryIdentity
@@ -34,6 +32,8 @@ from kvstore.types import (
     ShardId,
     incarnation_of,
 )
+from kvstore.wal import Key, Recovered, RecoveredReplica, Wal
+from kvstore.wire.boot_messages import ShardPlan
 
 
 def open_log(

@@ -21,12 +21,12 @@ from typing import Final, Literal
 
 import msgspec
 
-from kvstore.core.placement import ShardMap
-from kvstore.core.raft.quorum import majority
-from kvstore.core.wire.peer import LedShard, StatusReply
-from kvstore.core.wire.scrub_messages import ScrubReply
 from kvstore.phrases import CONTRADICTED, DISPUTED, WRONG
+from kvstore.placement import ShardMap
+from kvstore.raft.quorum import majority
 from kvstore.types import META_SHARD, LogIndex, NodeId, ReplicaId, ShardId, node_of, shard_name
+from kvstore.wire.peer import LedShard, StatusReply
+from kvstore.wire.scrub_messages import ScrubReply
 
 LAG_ENTRIES_MAX: Final = 256
 """A voter that is more than this many entries behind its leader does not count as up to date."""

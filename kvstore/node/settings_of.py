@@ -5,14 +5,14 @@ from __future__ import annotations
 from kvstore.base.budget import BYTES_MAX
 from kvstore.base.config import Config
 from kvstore.base.config.exposure import plain_ports
-from kvstore.core.raft import RaftSettings
-from kvstore.core.wal import WalSettings
-from kvstore.core.wire.peer import FRAME_BYTES_MAX
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.replication.host import HostSettings
 from kvstore.node.replication.replica import ReplicaLimits
+from kvstore.raft import RaftSettings
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.types import NodeId
+from kvstore.wal import WalSettings
+from kvstore.wire.peer import FRAME_BYTES_MAX
 
 ENTRY_BYTES_MAX = FRAME_BYTES_MAX - (512 << 10)
 """A log entry must fit into a frame between nodes. An entry may be larger than any request, because the entry

@@ -6,9 +6,9 @@ import time
 from collections import defaultdict
 from typing import Final
 
-from kvstore.core.wire.peer import Measures
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.service.diagnosis import checks, disks, load
+from kvstore.wire.peer import Measures
 
 _NAMES: Final = frozenset((*checks.METRICS, *disks.METRICS, *load.METRICS, "kv_storage_size_bytes"))
 _OBSERVING: Final = frozenset(

@@ -23,7 +23,6 @@ from kvstore.base.http.messages import Request, Response
 from kvstore.base.http.server import HttpServer
 from kvstore.base.runtime import systemd
 from kvstore.base.runtime.aio import wait_at_most
-from kvstore.core.wire.peer import Hello
 from kvstore.errors import NotReady
 from kvstore.files import OsFiles
 from kvstore.node import migration
@@ -40,6 +39,7 @@ from kvstore.node.peers.links import PeerLinks
 from kvstore.server import certificates
 from kvstore.server.listening import PLAIN_PATHS, bind, link_tls, port_tls
 from kvstore.types import NodeId, machine_of
+from kvstore.wire.peer import Hello
 
 log = logging.getLogger(__name__)
 

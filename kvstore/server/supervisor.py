@@ -24,13 +24,13 @@ from kvstore.base.config.cores import config_of_core
 from kvstore.base.runtime import systemd
 from kvstore.base.runtime.linux import is_working, set_process_name, signal_at_parents_end
 from kvstore.base.runtime.log_lines import exit_now, label_lines
-from kvstore.core.wire.boot_messages import REMOVED
 from kvstore.errors import Fatal
 from kvstore.files import Locked, OsFiles, join
 from kvstore.node.boot.identity import LOCK, DirectoryIdentity
 from kvstore.node.cores.directories import directory_of, extra_cores, identity_of
 from kvstore.server.process import HURRY, PING_S
 from kvstore.types import NodeId
+from kvstore.wire.boot_messages import REMOVED
 
 log = logging.getLogger(__name__)
 

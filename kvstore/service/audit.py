@@ -7,13 +7,13 @@ from typing import Final
 
 import msgspec
 
-from kvstore.core.wire.audit_messages import AuditLine, AuditRequest
 from kvstore.errors import InvalidArgument
 from kvstore.node.telemetry.audit import KEPT_LINES_MAX, OK, UNKNOWN, Act, covers, time_text
 from kvstore.reserved import GATEWAY_TOKEN_ID_CHARS, GATEWAY_TOKENS
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
+from kvstore.wire.audit_messages import AuditLine, AuditRequest
 
 ASK_S: Final = 2.0
 RANGE_DELETE: Final = "delete range"

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from itertools import takewhile
 from typing import Final, NamedTuple
 
-from kvstore.core.backup.rows import LeaseRow
+from kvstore.backup_format.rows import LeaseRow
 from kvstore.store.format.records import Meta
 
 COMMITS_MAX: Final = 1024

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 from sortedcontainers import SortedList
 
 from kvstore.base.checksums import extend_crc
-from kvstore.core.raft.messages import Configuration
+from kvstore.raft.messages import Configuration
 from kvstore.store.deadlines import Deadlines, deadline_key
 from kvstore.store.engine.head_cache import RECORD_BYTES_MAX, HeadCache
 from kvstore.store.engine.interface import Engine

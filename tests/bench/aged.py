@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from chaos.targets.local import PROJECT
-from kvstore.core.placement.auto import auto_shards
+from kvstore.placement.auto import auto_shards
 from tests.bench import chart
 from tests.bench.etcd_compare import (
     Ratio,

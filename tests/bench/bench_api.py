@@ -16,9 +16,9 @@ import msgpack
 
 from kvstore.base.http.connection import Connection
 from kvstore.base.http.server import HttpServer
-from kvstore.core.placement import ShardMap
 from kvstore.node.replication.calls import Answer, Done, ReadAnswer
 from kvstore.node.watch import Watches
+from kvstore.placement import ShardMap
 from kvstore.server.assembly import build_api
 from kvstore.service.backend import Backend
 from kvstore.store.commands import decode

@@ -5,8 +5,8 @@ import sys
 import tempfile
 import time
 
-from kvstore.core.raft.messages import NORMAL, Configuration, Entry
 from kvstore.files import OsFiles
+from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.store import Engines, Machine, MemoryEngines, commands
 from kvstore.store.engine.head_cache import HeadCacheBudget
 from kvstore.store.engine.rocks import RocksEngines

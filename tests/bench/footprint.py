@@ -14,7 +14,7 @@ from pathlib import Path
 
 from chaos.targets.local import LocalCluster
 from kvstore.client import Client
-from kvstore.core.placement import ShardMap
+from kvstore.placement import ShardMap
 from tests.bench.processes import cpu_s, rss_mib
 
 IDLE_S = 20

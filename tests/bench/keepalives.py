@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from chaos.targets.local import PROJECT
-from kvstore.core.placement.auto import auto_shards
+from kvstore.placement.auto import auto_shards
 from tests.bench.etcd_compare import Running, etcd_cluster, our_cluster
 from tests.bench.load import Load
 

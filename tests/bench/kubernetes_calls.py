@@ -21,7 +21,7 @@ from hyperframe.frame import DataFrame, Frame, HeadersFrame
 
 from kvstore.base.config import split_address
 from kvstore.ports.etcd.api.methods import METHODS
-from kvstore.ports.etcd.lean.calls import OPERATIONS, LeanCall
+from kvstore.ports.etcd.fast_path.calls import OPERATIONS, FastCall
 from kvstore.rules.access.caller import UNRESTRICTED
 from tests.programs.kubernetes import api_server
 from tests.programs.running import output_of
@@ -86,9 +86,9 @@ def recording(target):
 def shapes_in(sent):
     shapes = Counter()
     for method, request in (call for each in list(sent) for call in unary_calls(bytes(each))):
-        lean = LeanCall(method, request, UNRESTRICTED, 0.0, 0.0, None)
-        is_batched = method.name in OPERATIONS and OPERATIONS[method.name](lean) is not None
-        shapes[is_batched, method.name + shape_of(lean.message())] += 1
+        fast = FastCall(method, request, UNRESTRICTED, 0.0, 0.0, None)
+        is_batched = method.name in OPERATIONS and OPERATIONS[method.name](fast) is not None
+        shapes[is_batched, method.name + shape_of(fast.message())] += 1
     return shapes
 
 

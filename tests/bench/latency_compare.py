@@ -18,7 +18,7 @@ from statistics import quantiles
 import redis
 
 from kvstore.client import Client
-from kvstore.core.placement.auto import auto_shards
+from kvstore.placement.auto import auto_shards
 from kvstore.ports.etcd.api.messages import pb
 from tests.bench.client_compare import redis_server
 from tests.bench.etcd_compare import etcd_cluster, machine

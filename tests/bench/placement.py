@@ -12,7 +12,7 @@ import tracemalloc
 from collections.abc import Callable
 from functools import partial
 
-from kvstore.core.placement import Member, Placement, ShardMap, plan_placement
+from kvstore.placement import Member, Placement, ShardMap, plan_placement
 from kvstore.types import NodeId
 
 SHARDS_PER_NODE = 4

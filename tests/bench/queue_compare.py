@@ -32,8 +32,8 @@ from pathlib import Path
 import kvstore
 from chaos.targets.local import LocalCluster
 from kvstore.client import Client
-from kvstore.core.placement.auto import auto_shards
 from kvstore.node.features import SUPPORTED
+from kvstore.placement.auto import auto_shards
 from tests.bench.etcd_compare import filesystem_of, machine
 from tests.programs.redis.servers import real_redis
 from tests.support.releases import check_out

@@ -29,8 +29,8 @@ from pathlib import Path
 
 from chaos.targets.local import PROJECT, LocalCluster
 from kvstore.base.config import split_address
-from kvstore.core.placement import ShardMap
-from kvstore.core.placement.auto import auto_shards
+from kvstore.placement import ShardMap
+from kvstore.placement.auto import auto_shards
 from kvstore.ports.redis.engine.stored_scripts import sha_of
 from kvstore.store.redis.space import PREFIXES
 from tests.bench.etcd_compare import Running, System, filesystem_of, machine, measure, our_cluster, report

@@ -18,7 +18,7 @@ from pathlib import Path
 from statistics import mean, stdev
 
 from kvstore.client import Client
-from kvstore.core.placement.auto import auto_shards
+from kvstore.placement.auto import auto_shards
 from tests.bench.follow_cost import KVCTL, environment, put
 from tests.support.local_cluster import LocalCluster
 

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from chaos.targets.local import PROJECT, LocalCluster, die_with_parent
 from kvstore.client import AsyncClient, Client
-from kvstore.core.placement import ShardMap
+from kvstore.placement import ShardMap
 from tests.bench.foreground import SMALL_KEYS, Foreground, report, wait_for_rest
 from tests.support.releases import released
 

@@ -16,7 +16,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
-from kvstore.core.placement.auto import auto_shards
+from kvstore.placement.auto import auto_shards
 from tests.bench.processes import cpu_s
 from tests.support.certificates import Certificates
 from tests.support.local_cluster import LocalCluster, kvctl

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from chaos.exchange import Connection
 from chaos.targets.local import LocalCluster
-from kvstore.core.placement import ShardMap
+from kvstore.placement import ShardMap
 from tests.bench.processes import cpu_s
 
 HEADERS = {"Content-Type": "application/json", "KV-Timeout": "10s"}

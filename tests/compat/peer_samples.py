@@ -6,8 +6,9 @@ has a sample with the new fields set.
 
 from msgspec.structs import replace
 
-from kvstore.core.placement.vitals import Penalty, Vitals
-from kvstore.core.raft.messages import (
+from kvstore.node.boot.identity import DirectoryIdentity
+from kvstore.placement.vitals import Penalty, Vitals
+from kvstore.raft.messages import (
     AppendReply,
     AppendRequest,
     Configuration,
@@ -20,9 +21,10 @@ from kvstore.core.raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from kvstore.core.wire import peer
-from kvstore.core.wire.audit_messages import AuditLine, AuditReply, AuditRequest
-from kvstore.core.wire.boot_messages import (
+from kvstore.types import Incarnation, LogIndex, Mark, NodeId, ReplicaId, ShardId, Term
+from kvstore.wire import peer
+from kvstore.wire.audit_messages import AuditLine, AuditReply, AuditRequest
+from kvstore.wire.boot_messages import (
     MEMBER,
     PROPOSED,
     Ballot,
@@ -31,7 +33,7 @@ from kvstore.core.wire.boot_messages import (
     Proposal,
     ShardPlan,
 )
-from kvstore.core.wire.cache_messages import (
+from kvstore.wire.cache_messages import (
     CacheCounts,
     CachedDelete,
     CachedGet,
@@ -39,10 +41,10 @@ from kvstore.core.wire.cache_messages import (
     CacheIdentity,
     CacheRequest,
 )
-from kvstore.core.wire.link_messages import LaneProbe, LaneReport, Relayed
-from kvstore.core.wire.rollback_messages import LogEnd, LogEndsReply, LogEndsRequest, Marks
-from kvstore.core.wire.scrub_messages import ScrubReply, ScrubRequest, TabletNotice
-from kvstore.core.wire.snapshot_messages import (
+from kvstore.wire.link_messages import LaneProbe, LaneReport, Relayed
+from kvstore.wire.rollback_messages import LogEnd, LogEndsReply, LogEndsRequest, Marks
+from kvstore.wire.scrub_messages import ScrubReply, ScrubRequest, TabletNotice
+from kvstore.wire.snapshot_messages import (
     SnapshotChunk,
     SnapshotChunkRequest,
     SnapshotDamaged,
@@ -51,8 +53,6 @@ from kvstore.core.wire.snapshot_messages import (
     SnapshotManifest,
     SnapshotManifestRequest,
 )
-from kvstore.node.boot.identity import DirectoryIdentity
-from kvstore.types import Incarnation, LogIndex, Mark, NodeId, ReplicaId, ShardId, Term
 
 A, B = ReplicaId("n1/1"), ReplicaId("n2/3")
 N1, N2 = NodeId("n1"), NodeId("n2")

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.backup.change_files import TRAILER_BYTES, Header, Reader, Span, pack, span_in, trailer
-from kvstore.core.backup.changes import Cut, Keys, Leases, Position, Records, ShardPosition
+from kvstore.backup_format.change_files import TRAILER_BYTES, Header, Reader, Span, pack, span_in, trailer
+from kvstore.backup_format.changes import Cut, Keys, Leases, Position, Records, ShardPosition
 from kvstore.errors import Corrupt, Unsupported
 
 GOLDEN = Path(__file__).with_name("archive_bytes.txt")

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.wire.cache_messages import CachedFill, CachedLookup, CacheRequest
-from kvstore.core.wire.peer import ForwardCached, decode, encode
 from kvstore.node.boot.identity import decode_identity, encode_identity
 from kvstore.node.meta import cluster_map
+from kvstore.wire.cache_messages import CachedFill, CachedLookup, CacheRequest
+from kvstore.wire.peer import ForwardCached, decode, encode
 from tests.compat.peer_samples import GROWN, IDENTITY, PROPOSAL
 
 GOLDEN = Path(__file__).with_name("grown_frames.txt")

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.core.wire.peer import decode, encode
 from kvstore.node.boot.identity import decode_identity, encode_identity
+from kvstore.wire.peer import decode, encode
 from tests.compat.peer_samples import GROWN, IDENTITY, SAMPLES
 
 GOLDEN = Path(__file__).with_name("peer_frames.txt")

@@ -2,8 +2,8 @@
 
 import msgspec
 
-from kvstore.core.wire import peer
 from kvstore.node.repair import doubts
+from kvstore.wire import peer
 
 
 def test_a_reply_of_the_third_release_has_only_copies() -> None:

@@ -2,10 +2,10 @@
 
 import msgspec
 
-from kvstore.core.wire.peer import decode
 from kvstore.node.boot.sealed import unseal
 from kvstore.node.scrub.findings import MAGIC, Finding, packed
 from kvstore.phrases import WRONG
+from kvstore.wire.peer import decode
 
 
 def test_findings_are_written_as_the_golden_bytes() -> None:

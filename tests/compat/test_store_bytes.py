@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.core.raft.messages import Configuration
+from kvstore.raft.messages import Configuration
 from kvstore.store import Machine, MemoryEngines, StoreLimits, commands
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.engine.memory import FILE

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.core.raft.messages import Configuration, Entry, SnapshotMeta
-from kvstore.core.wal import (
+from kvstore.raft.messages import Configuration, Entry, SnapshotMeta
+from kvstore.types import Incarnation, LogIndex, Mark, NodeId, ReplicaId, ShardId, Term
+from kvstore.wal import (
     ClockPair,
     ClockPairs,
     ClockRecord,
@@ -28,11 +29,10 @@ from kvstore.core.wal import (
     WalSettings,
     batch,
 )
-from kvstore.core.wal.index import Piece
-from kvstore.core.wal.kept import KeptSegments
-from kvstore.core.wal.record import Inventory, InventoryLine, Relocated, decode, encode
-from kvstore.core.wal.segment import Header, encode_header, parse_header
-from kvstore.types import Incarnation, LogIndex, Mark, NodeId, ReplicaId, ShardId, Term
+from kvstore.wal.index import Piece
+from kvstore.wal.kept import KeptSegments
+from kvstore.wal.record import Inventory, InventoryLine, Relocated, decode, encode
+from kvstore.wal.segment import Header, encode_header, parse_header
 from tests.support.sim_files import SimFiles
 
 GOLDEN = Path(__file__).with_name("wal_bytes.txt")

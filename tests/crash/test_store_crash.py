@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.core.raft.messages import NORMAL, Entry
 from kvstore.files import OsFiles
+from kvstore.raft.messages import NORMAL, Entry
 from kvstore.store import Machine, commands
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.engine.rocks import RocksEngines

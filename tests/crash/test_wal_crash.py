@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from kvstore.core.wal import Quarantined, Record, Recovered, Wal
+from kvstore.wal import Quarantined, Record, Recovered, Wal
 from tests.support.shares import few
 from tests.support.sim_files import Crashed, SimFiles
 from tests.support.wal_model import (

@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
-from kvstore.core.wal import ClockRecord, Entries, Record, Recovered, ShardDestroyed, Wal, WalSettings
-from kvstore.core.wal.batch import parse
-from kvstore.core.wal.recovery import recover
-from kvstore.core.wal.segment import HEADER_BYTES, number_of, parse_header
+from kvstore.wal import ClockRecord, Entries, Record, Recovered, ShardDestroyed, Wal, WalSettings
+from kvstore.wal.batch import parse
+from kvstore.wal.recovery import recover
+from kvstore.wal.segment import HEADER_BYTES, number_of, parse_header
 from tests.support.shares import few
 from tests.support.sim_files import SimFiles
 from tests.support.wal_model import IDENTITY, SMALL, Chance, Model, created, entries, hard_state, key

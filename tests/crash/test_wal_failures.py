@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
-from kvstore.core.wal import Record, Recovered, Wal
 from kvstore.errors import Corrupt, DiskFull, WalPoisoned
+from kvstore.wal import Record, Recovered, Wal
 from tests.support.sim_files import Crashed, SimFiles
 from tests.support.wal_model import IDENTITY, SMALL, Model, created, entries, hard_state, installed, key
 

@@ -15,7 +15,7 @@ from urllib.request import urlopen
 import pytest
 
 from kvstore.client import Client, op
-from kvstore.core.placement import ShardMap
+from kvstore.placement import ShardMap
 from tests.support.local_cluster import PROJECT, LocalCluster, kvctl, served_cluster
 from tests.support.releases import LAST_RELEASE, released
 from tests.support.transfers import OPENING, Transfers, balance, open_accounts

@@ -13,8 +13,8 @@ from urllib.request import Request, urlopen
 import pytest
 
 from kvstore.client import Client
-from kvstore.core.placement import ShardMap
 from kvstore.errors import Locked
+from kvstore.placement import ShardMap
 from tests.support.balancers import haproxy
 from tests.support.local_cluster import LocalCluster, kvctl, served_cluster
 

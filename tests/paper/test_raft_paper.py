@@ -1,12 +1,12 @@
 """A test per claim of the Raft paper (Ongaro and Ousterhout, 2014), cited as "Raft n".
 
-The claims are about one server and its messages. `tests/unit/core/raft/test_random_network.py` tests a group
+The claims are about one server and its messages. `tests/unit/raft/test_random_network.py` tests a group
 under faults, and `test_raft_thesis.py` has the claims of the thesis.
 """
 
 import pytest
 
-from kvstore.core.raft.messages import (
+from kvstore.raft.messages import (
     AppendReply,
     AppendRequest,
     Heartbeat,
@@ -14,7 +14,7 @@ from kvstore.core.raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from kvstore.core.raft.role import Role
+from kvstore.raft.role import Role
 from kvstore.types import LogIndex
 from tests.support.raft_core import (
     accept,

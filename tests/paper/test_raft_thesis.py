@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvstore.core.raft import NotLeader
-from kvstore.core.raft.membership import Change
-from kvstore.core.raft.messages import (
+from kvstore.raft import NotLeader
+from kvstore.raft.membership import Change
+from kvstore.raft.messages import (
     AppendReply,
     AppendRequest,
     Configuration,
@@ -12,7 +12,7 @@ from kvstore.core.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
-from kvstore.core.raft.role import Role
+from kvstore.raft.role import Role
 from kvstore.types import Term
 from tests.support.raft_core import (
     accept,

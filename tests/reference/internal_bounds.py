@@ -28,15 +28,15 @@ apps.django.sessions: SESSION_KEY_LENGTH_MAX
 apps.caches.near: SILENCE_S_MAX
 apps.limits.shared_limits: KINDS_MAX PREFETCH_MIN
 apps.limits.waiting: PAUSE_S_MAX
-core.backup.blocks: BLOCK_BYTES_MAX
-core.backup.pace: REST_S_MAX ROW_REST_S_MAX
+backup_format.blocks: BLOCK_BYTES_MAX
+backup_format.pace: REST_S_MAX ROW_REST_S_MAX
 rules.caches.lfu: USES_MAX
 cli.apps.document_commands: UPDATE_ATTEMPTS_MAX
 cli.backup.options: RATE_MIN
 backup.requests: IN_FLIGHT_MAX TTL_MS_MIN
 backup.full.restoring: CLOCK_RATE_MAX FUTURE_S_MAX
 backup.undo.reverting: NAMED_MAX
-core.backup.undo: CHANGES_MAX MEMBERS_MAX TTL_MS_MAX
+backup_format.undo: CHANGES_MAX MEMBERS_MAX TTL_MS_MAX
 cli.cluster.resize: UNAWARE_POLLS_MAX
 cli.cluster.shard: POLL_TIMEOUT_S_MIN
 cli.cluster.shard_count: SHARDS_MAX
@@ -145,9 +145,9 @@ node.watch.feed: READS_MAX
 node.watch.interests: FILTERED_MAX
 node.watch.outlets: KEPT_BYTES_MAX
 node.watch.positions: _ORDINAL_MAX
-core.placement.auto: NODE_REPLICAS_MAX SHARD_BYTES_MAX MEMBER_S_MIN
-core.placement.balancer: LEADERS_FACTOR_MAX
-core.placement.planner: LOAD_FACTOR_MAX
+placement.auto: NODE_REPLICAS_MAX SHARD_BYTES_MAX MEMBER_S_MIN
+placement.balancer: LEADERS_FACTOR_MAX
+placement.planner: LOAD_FACTOR_MAX
 ports.etcd.transport.grpc: TEXT_CHARS_MAX _SAMPLE_BYTES_MIN
 ports.etcd.transport.frame_reader: BLOCK_FRAMES_MAX
 ports.etcd.transport.header_blocks: TABLE_BYTES_MAX
@@ -174,7 +174,7 @@ base.runtime.stacks: DEPTH_MAX
 base.runtime.systemd: STATUS_CHARS_MAX
 service.keys.batch: HISTORY_READS_MAX
 ports.etcd.service.ranges: COUNTS_MAX REVISIONS_MIN
-ports.etcd.lean.queue: BATCH_CALLS_MAX
+ports.etcd.fast_path.queue: BATCH_CALLS_MAX
 node.replication.routing.forwarded_gets: GETS_MAX BYTES_MAX
 service.coordination.locks: _ENTER_TRIES_MAX
 service.cluster.overview: INTERVAL_S_MAX INTERVAL_S_MIN
@@ -232,13 +232,13 @@ store.txn.intents: KEPT_BYTES_MAX
 store.txn.ops: AHEAD_MS_MAX PAUSE_MS_MAX
 store.write_batch: FETCHED_KEYS_MAX FETCHED_BYTES_MAX PAGE_RECORDS_MAX PAGE_BYTES_MAX
 base.tls.transport: RECORD_BYTES_MAX
-core.raft.progress: WINDOW_BYTES_MIN
-core.wal.reclaim: READ_BYTES_MAX
-core.wal.wal: PIECES_MAX
-core.wal.segment: IDENTITY_BYTES_MAX
-core.wire.peer: FRAME_BYTES_MAX
-core.wire.scrub_messages: DETAIL_CHARS_MAX
-core.wire.snapshot_messages: FILE_COUNT_MAX CHUNK_BYTES_MAX
+raft.progress: WINDOW_BYTES_MIN
+wal.reclaim: READ_BYTES_MAX
+wal.wal: PIECES_MAX
+wal.segment: IDENTITY_BYTES_MAX
+wire.peer: FRAME_BYTES_MAX
+wire.scrub_messages: DETAIL_CHARS_MAX
+wire.snapshot_messages: FILE_COUNT_MAX CHUNK_BYTES_MAX
 """
 
 

@@ -333,15 +333,15 @@ GROUPS = {
         ),
         (
             "the full copy of a continuous backup or mirror",
-            "core.backup.reader:COPY_S_MAX",
+            "backup_format.reader:COPY_S_MAX",
             "the changes since its start are no longer kept for it",
         ),
         (
             "the time from a cut to the `--at` that takes it",
-            "core.backup.change_files:GAP_MS_MAX",
+            "backup_format.change_files:GAP_MS_MAX",
             "exit code 7",
         ),
-        ("shards", "core.placement.hashing:SHARDS_MAX", "the number is refused"),
+        ("shards", "placement.hashing:SHARDS_MAX", "the number is refused"),
         (
             "shards with `shards: auto`",
             "base.config.auto_shards:AUTO_SHARDS_MIN base.config.auto_shards:AUTO_SHARDS_MAX",
@@ -355,7 +355,7 @@ GROUPS = {
         ),
         (
             "the delay before leaders return to a node",
-            "core.placement.scores:DELAY_S_MAX",
+            "placement.scores:DELAY_S_MAX",
             "it stops doubling",
         ),
         (

@@ -24,9 +24,6 @@ from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize
 from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, PlanRow, ReplicaRow, ShardRow
 from kvstore.base.http.messages import Headers, Request, Response
 from kvstore.base.runtime.promises import Promise
-from kvstore.core.placement import ShardMap
-from kvstore.core.raft.messages import NORMAL, Configuration, Entry
-from kvstore.core.wire.peer import Measures
 from kvstore.errors import KvError
 from kvstore.node.backup.change_readers import ChangeReaders
 from kvstore.node.features import SUPPORTED, Features
@@ -50,6 +47,8 @@ from kvstore.node.replication.routing.router import Router
 from kvstore.node.telemetry.activity import Activity
 from kvstore.node.telemetry.rejections import Rejections
 from kvstore.node.watch import Watches
+from kvstore.placement import ShardMap
+from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.server.assembly import build_api
 from kvstore.service.backend import Backend
 from kvstore.service.view.cluster_state import (
@@ -77,6 +76,7 @@ from kvstore.store.splits.copier import Copier
 from kvstore.store.splits.ops import Seal
 from kvstore.store.txn import ops as txn_commands
 from kvstore.types import META_SHARD, LogIndex, NodeId, ReplicaId, ShardId, Term
+from kvstore.wire.peer import Measures
 from tests.support.fake_runtime import FakeTimer
 from tests.support.packed_queries import encoded_answer
 from tests.support.sim_files import SimFiles

@@ -11,7 +11,7 @@ from kvstore.client.transport.plan import ApiCall, ClientCore, Plan, execute
 from kvstore.client.transport.routes import Routes
 from kvstore.client.transport.session import Sessions
 from kvstore.client.watching import Emit, Watched, WatchOptions, follow
-from kvstore.core.placement import ShardMap
+from kvstore.placement import ShardMap
 
 ENDPOINTS = ("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")
 SHARDS = 4

@@ -10,11 +10,6 @@ from random import Random
 from typing import Any
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.placement import ShardMap
-from kvstore.core.raft import NO_SNAPSHOT, Core, RaftSettings, Restored
-from kvstore.core.raft.messages import Configuration, HardState
-from kvstore.core.wal import Record
-from kvstore.core.wire import peer
 from kvstore.node.leases.ends import LeaseEnds
 from kvstore.node.leases.expiry import Expiry
 from kvstore.node.replication.calls import Answer, ReadAnswer
@@ -24,11 +19,16 @@ from kvstore.node.replication.replica import Replica, ReplicaLimits
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.node.replication.state_hashes import StateHashes
+from kvstore.placement import ShardMap
+from kvstore.raft import NO_SNAPSHOT, Core, RaftSettings, Restored
+from kvstore.raft.messages import Configuration, HardState
 from kvstore.store import commands
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.kv.queries import Get
 from kvstore.store.machine import Machine
 from kvstore.types import Incarnation, LogIndex, NodeId, ShardId, replica_id
+from kvstore.wal import Record
+from kvstore.wire import peer
 from tests.sim.world.network import Network, SimTransport
 from tests.sim.world.world import DiskTimes, SimRuntime, World
 from tests.support.sim_files import SimFiles

@@ -26,7 +26,7 @@ from kvstore.base.http.messages import Request, Response
 from kvstore.base.http.server import HttpLimits, HttpServer
 from kvstore.base.tcp.listener import TlsPort
 from kvstore.client import Item
-from kvstore.core.placement import ShardMap
+from kvstore.placement import ShardMap
 from kvstore.ports.http.dispatch import Api
 from kvstore.store import commands
 from kvstore.types import META_SHARD, NodeId, ShardId

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from kvstore.core.raft import NO_SNAPSHOT, Core, RaftSettings, Restored
-from kvstore.core.raft.messages import (
+from kvstore.raft import NO_SNAPSHOT, Core, RaftSettings, Restored
+from kvstore.raft.messages import (
     NORMAL,
     AppendReply,
     AppendRequest,

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from kvstore.core.raft import NO_SNAPSHOT, Core, RaftSettings, Restored
-from kvstore.core.raft.membership import decode
-from kvstore.core.raft.messages import (
+from kvstore.raft import NO_SNAPSHOT, Core, RaftSettings, Restored
+from kvstore.raft.membership import decode
+from kvstore.raft.messages import (
     CONFIGURATION,
     Configuration,
     Entry,
@@ -23,7 +23,7 @@ from kvstore.core.raft.messages import (
     Ready,
     SnapshotMeta,
 )
-from kvstore.core.raft.role import Role
+from kvstore.raft.role import Role
 from kvstore.types import LogIndex, ReplicaId, Term
 from tests.support.raft_invariants import ClusterHistory, View, check, check_cluster
 

@@ -4,7 +4,7 @@
 compares cores with each other and with the group's history: the leader of each term, the entry at each
 (index, term), and the committed entries. The cost of both is about proportional to the changes.
 
-Names follow figure 3 of the Raft paper where possible. A violation is always a bug in `kvstore.core.raft`.
+Names follow figure 3 of the Raft paper where possible. A violation is always a bug in `kvstore.raft`.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from kvstore.core.raft import membership
-from kvstore.core.raft.core import Core
-from kvstore.core.raft.messages import Configuration, Entry
-from kvstore.core.raft.progress import ProgressState
-from kvstore.core.raft.role import Role
+from kvstore.raft import membership
+from kvstore.raft.core import Core
+from kvstore.raft.messages import Configuration, Entry
+from kvstore.raft.progress import ProgressState
+from kvstore.raft.role import Role
 from kvstore.types import LogIndex, ReplicaId, Term
 
 

@@ -1,6 +1,6 @@
 """Schedules that broke other systems, replayed on bare cores. Each asserts the property that must hold.
 
-`tests/unit/core/raft/test_pitfalls.py` runs them as they are, `test_pitfall_guards.py` with their guard
+`tests/unit/raft/test_pitfalls.py` runs them as they are, `test_pitfall_guards.py` with their guard
 removed.
 """
 
@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 import pytest
 
-from kvstore.core.raft import Core, ProposalDropped
-from kvstore.core.raft.membership import Change
-from kvstore.core.raft.messages import (
+from kvstore.raft import Core, ProposalDropped
+from kvstore.raft.membership import Change
+from kvstore.raft.messages import (
     AppendReply,
     AppendRequest,
     Configuration,

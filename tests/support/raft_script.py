@@ -27,9 +27,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from kvstore.core.raft import RaftSettings
-from kvstore.core.raft.membership import Change, decode
-from kvstore.core.raft.messages import (
+from kvstore.errors import Fatal, KvError
+from kvstore.raft import RaftSettings
+from kvstore.raft.membership import Change, decode
+from kvstore.raft.messages import (
     CONFIGURATION,
     AppendReply,
     AppendRequest,
@@ -43,7 +44,6 @@ from kvstore.core.raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from kvstore.errors import Fatal, KvError
 from kvstore.types import LogIndex, ReplicaId, Term, node_of
 from tests.support.raft_group import QUICK, Group, Replica, voters
 

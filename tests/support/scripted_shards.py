@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Any
 
 from kvstore.base.runtime.promises import Promise
-from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError, OutcomeUnknown
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.routing.router import Router
+from kvstore.placement import ShardMap
 from kvstore.store import commands
 from kvstore.store.results import OK, CommandResult
 from kvstore.store.txn.apply import COMMITTED, NO, YES

@@ -17,9 +17,9 @@ from kvstore.backup.archive import following, replay, retention
 from kvstore.backup.archive.catalog import Catalog
 from kvstore.backup.archive.following import Archiver, Options
 from kvstore.backup.full.sources import no_progress
+from kvstore.backup_format.changes import Cut, Keys, Position, Records, ShardPosition, StreamLost
+from kvstore.backup_format.manifest import LEASES, RECORDS, BackupFile, Manifest, ShardFile
 from kvstore.cli.progress import show
-from kvstore.core.backup.changes import Cut, Keys, Position, Records, ShardPosition, StreamLost
-from kvstore.core.backup.manifest import LEASES, RECORDS, BackupFile, Manifest, ShardFile
 from tests.support.status import CLUSTER
 
 EPOCH_MS = 1_700_000_000_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from kvstore.core.placement.hashing import ShardMap
+from kvstore.placement.hashing import ShardMap
 from kvstore.rules.limits.limit import Algorithm, Limit
 from kvstore.store import MemoryEngines, StoreLimits, commands
 from kvstore.store.commands import Op, RequestIdentity

@@ -7,8 +7,8 @@ from unittest.mock import patch
 import msgspec
 
 from kvstore.backup.switchover import SOURCE
-from kvstore.core.backup.changes import Cut, Position, ShardPosition
-from kvstore.core.backup.mirror import Feeder
+from kvstore.backup_format.changes import Cut, Position, ShardPosition
+from kvstore.backup_format.mirror import Feeder
 from kvstore.store.standby.state import FOLLOWING, WHOLE, Standby
 from kvstore.types import META_SHARD
 from tests.sim.runs.bad_day.full_disks import leave_free

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from kvstore.core.raft import membership
-from kvstore.core.raft.messages import CONFIGURATION, EMPTY, NORMAL, Configuration, Entry
 from kvstore.files import OsFiles
+from kvstore.raft import membership
+from kvstore.raft.messages import CONFIGURATION, EMPTY, NORMAL, Configuration, Entry
 from kvstore.store import CommandResult, Engines, Machine, MemoryEngines, StoreLimits, commands
 from kvstore.store.commands import Op, RequestIdentity
 from kvstore.store.engine.rocks import RocksEngines

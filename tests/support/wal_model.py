@@ -6,8 +6,9 @@ import copy
 from dataclasses import dataclass, field
 from random import Random
 
-from kvstore.core.raft.messages import Configuration, Entry, HardState, SnapshotMeta
-from kvstore.core.wal import (
+from kvstore.raft.messages import Configuration, Entry, HardState, SnapshotMeta
+from kvstore.types import Incarnation, LogIndex, ReplicaId, ShardId, Term
+from kvstore.wal import (
     ClockPairs,
     ClockRecord,
     Entries,
@@ -22,7 +23,6 @@ from kvstore.core.wal import (
     Truncate,
     WalSettings,
 )
-from kvstore.types import Incarnation, LogIndex, ReplicaId, ShardId, Term
 
 SMALL = WalSettings(segment_bytes=4096, reserve_bytes=4096, zero_ahead_bytes=1024, inventory_every_bytes=2048)
 """Tiny sizes, so that segments fill often: a segment holds seven sectors of batches."""
@@ -153,7 +153,7 @@ class Model:
 
 
 def _difference(replica: ModelReplica, found: object) -> str | None:
-    from kvstore.core.wal import RecoveredReplica
+    from kvstore.wal import RecoveredReplica
 
     assert isinstance(found, RecoveredReplica)
     wanted = [replica.entries[index] for index in range(replica.needed, replica.last + 1)]

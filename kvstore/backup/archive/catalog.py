@@ -13,10 +13,10 @@ from kvstore.backup.archive.layout import ChangeFile, Full, changes_in, fulls_in
 from kvstore.backup.errors import CheckFailed
 from kvstore.backup.full import files
 from kvstore.backup.full.sources import OnBlock
-from kvstore.core.backup import change_files
-from kvstore.core.backup.change_files import TRAILER_BYTES, Span
-from kvstore.core.backup.changes import Cut, Position
-from kvstore.core.backup.manifest import Manifest
+from kvstore.backup_format import change_files
+from kvstore.backup_format.change_files import TRAILER_BYTES, Span
+from kvstore.backup_format.changes import Cut, Position
+from kvstore.backup_format.manifest import Manifest
 from kvstore.errors import Corrupt
 
 

@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvstore.backup.full import files
-from kvstore.core.backup.change_files import Reader
-from kvstore.core.backup.changes import Position
-from kvstore.core.backup.manifest import MANIFEST, Manifest
+from kvstore.backup_format.change_files import Reader
+from kvstore.backup_format.changes import Position
+from kvstore.backup_format.manifest import MANIFEST, Manifest
 from kvstore.errors import Corrupt
 
 OPEN: Final = "open"

@@ -8,7 +8,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from kvstore.core.backup.change_files import Span
+from kvstore.backup_format.change_files import Span
 from kvstore.errors import InvalidArgument, NotFound
 from kvstore.units import seconds_of
 

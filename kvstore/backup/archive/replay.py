@@ -24,11 +24,11 @@ from kvstore.backup.errors import CheckFailed, checked
 from kvstore.backup.events import OnEvent, Trouble
 from kvstore.backup.full import files, holds
 from kvstore.backup.full.sources import OnBlock, Source, no_progress
+from kvstore.backup_format.blocks import Row
+from kvstore.backup_format.changes import Cut, Item, Keys, Leases, Position, Records
+from kvstore.backup_format.manifest import LEASES, RECORDS, BackupFile, Manifest, ShardFile
+from kvstore.backup_format.rows import KeyRow, LeaseRow
 from kvstore.client.blocking.driver import Driver
-from kvstore.core.backup.blocks import Row
-from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records
-from kvstore.core.backup.manifest import LEASES, RECORDS, BackupFile, Manifest, ShardFile
-from kvstore.core.backup.rows import KeyRow, LeaseRow
 from kvstore.errors import Corrupt, NotFound, Unsupported
 from kvstore.store.queues.layout import encoded, hold_in
 

@@ -19,7 +19,7 @@ from kvstore.backup.archive.layout import Full
 from kvstore.backup.events import Note, OnEvent, Trouble
 from kvstore.backup.full import files, holds
 from kvstore.backup.full.sources import no_progress
-from kvstore.core.backup.manifest import MANIFEST
+from kvstore.backup_format.manifest import MANIFEST
 from kvstore.errors import Corrupt, Unsupported
 from kvstore.files import OsFiles
 

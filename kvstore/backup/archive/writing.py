@@ -14,10 +14,10 @@ from typing import Final
 
 from kvstore.backup.archive import layout
 from kvstore.backup.archive.layout import OPEN, SERIES_FORMAT, ChangeFile, Full
-from kvstore.core.backup import change_files
-from kvstore.core.backup.change_files import Header, Span
-from kvstore.core.backup.changes import Cut, Item, Position
-from kvstore.core.backup.manifest import MANIFEST
+from kvstore.backup_format import change_files
+from kvstore.backup_format.change_files import Header, Span
+from kvstore.backup_format.changes import Cut, Item, Position
+from kvstore.backup_format.manifest import MANIFEST
 from kvstore.errors import Corrupt
 from kvstore.files import OsFiles
 

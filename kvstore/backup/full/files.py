@@ -9,9 +9,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import IO
 
-from kvstore.core.backup import blocks, manifest
-from kvstore.core.backup.blocks import END_ROWS, Row, Sum
-from kvstore.core.backup.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest
+from kvstore.backup_format import blocks, manifest
+from kvstore.backup_format.blocks import END_ROWS, Row, Sum
+from kvstore.backup_format.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest
 from kvstore.errors import Corrupt
 from kvstore.files import TEMPORARY, OsFiles
 

@@ -15,7 +15,7 @@ from kvstore.backup.errors import BackupError, Misuse
 from kvstore.backup.events import OnEvent, Trouble
 from kvstore.backup.full import files, holds
 from kvstore.backup.full.sources import no_progress
-from kvstore.core.backup.manifest import MANIFEST, UNFINISHED, Manifest
+from kvstore.backup_format.manifest import MANIFEST, UNFINISHED, Manifest
 from kvstore.errors import Corrupt, Unsupported
 from kvstore.files import OsFiles
 

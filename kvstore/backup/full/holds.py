@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from kvstore.core.backup.manifest import MANIFEST
+from kvstore.backup_format.manifest import MANIFEST
 
 if sys.platform != "win32":
     import fcntl

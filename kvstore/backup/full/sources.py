@@ -10,9 +10,9 @@ from typing import IO, Protocol
 
 from kvstore.backup.errors import BackupError, CheckFailed, checked
 from kvstore.backup.full import files, holds
-from kvstore.core.backup import stream
-from kvstore.core.backup.blocks import Row
-from kvstore.core.backup.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest
+from kvstore.backup_format import stream
+from kvstore.backup_format.blocks import Row
+from kvstore.backup_format.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest
 from kvstore.errors import Corrupt
 
 OnBlock = Callable[[int, int], None]

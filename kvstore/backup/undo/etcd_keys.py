@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from kvstore.backup.undo.http_keys import digest
 from kvstore.backup.undo.space import Found, OnSent, Saved, Write, send_changes
+from kvstore.backup_format.undo import EtcdChange, Outcome
 from kvstore.client.blocking.client import Client
 from kvstore.client.transport import codec
-from kvstore.core.backup.undo import EtcdChange, Outcome
 from kvstore.reserved import ETCD_KEYS
 from kvstore.store.etcd.space import lease_number
 

@@ -12,11 +12,11 @@ import msgspec
 
 from kvstore.backup.requests import TTL_MS_MIN
 from kvstore.backup.undo.space import Found, OnSent, Saved, Write
+from kvstore.backup_format.undo import Outcome
 from kvstore.client import op
 from kvstore.client.blocking.client import Client
 from kvstore.client.item import Item
 from kvstore.client.op import Operation
-from kvstore.core.backup.undo import Outcome
 from kvstore.errors import Conflict, KeyNotFound, LeaseNotFound, QuotaExceeded, TooLarge
 from kvstore.reserved import PROTECTED
 

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from kvstore.backup.requests import present_records
 from kvstore.backup.undo.space import Found, OnSent, Saved, Write, send_changes
+from kvstore.backup_format.undo import MEMBERS_MAX, STAGE, TTL_MS_MAX, Outcome, RedisChange
 from kvstore.client.blocking.client import Client
-from kvstore.core.backup.undo import MEMBERS_MAX, STAGE, TTL_MS_MAX, Outcome, RedisChange
 from kvstore.ports.redis.engine import layout
 from kvstore.store.redis.space import FLUSHING, MEMBERS, prefix_of
 

@@ -25,8 +25,8 @@ from kvstore.backup.undo.etcd_keys import EtcdKeys
 from kvstore.backup.undo.http_keys import HttpKeys
 from kvstore.backup.undo.redis_keys import RedisKeys
 from kvstore.backup.undo.space import Saved, Space, Write
+from kvstore.backup_format.undo import CHANGES_MAX, TTL_MS_MAX
 from kvstore.client.blocking.client import Client
-from kvstore.core.backup.undo import CHANGES_MAX, TTL_MS_MAX
 from kvstore.reserved import ETCD_KEYS, is_queue_key, queue_tag
 from kvstore.store.queues.layout import SUMMARIES, Summary, decoded, name_in
 from kvstore.store.redis.space import prefix_of

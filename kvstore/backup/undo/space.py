@@ -8,11 +8,11 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from kvstore.backup_format.undo import EtcdChange, Outcome, RedisChange, Undone
 from kvstore.client import api_calls
 from kvstore.client.blocking.client import Client
 from kvstore.client.transport import codec
 from kvstore.client.transport.plan import ApiCall, Kind
-from kvstore.core.backup.undo import EtcdChange, Outcome, RedisChange, Undone
 from kvstore.errors import TooLarge
 
 

@@ -16,6 +16,7 @@ from kvstore.backup.archive.verifying import verified
 from kvstore.backup.errors import checked
 from kvstore.backup.full import folder
 from kvstore.backup.full.sources import require_intact
+from kvstore.backup_format.messages import CHANGE_READER_NAME
 from kvstore.base.runtime import systemd
 from kvstore.cli import output
 from kvstore.cli.backup.options import REQUEST_S, rate_option
@@ -25,7 +26,6 @@ from kvstore.cli.failures import writing_to
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.processes.child import graceful_termination
 from kvstore.cli.progress import Progress, show
-from kvstore.core.backup.messages import CHANGE_READER_NAME
 
 
 def _checked_name(context: click.Context, option: click.Parameter, name: str | None) -> str | None:

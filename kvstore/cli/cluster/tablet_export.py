@@ -14,7 +14,6 @@ from kvstore.cli.failures import Failure
 from kvstore.cli.keys import item_lines
 from kvstore.cli.stopped_node import engines_of
 from kvstore.client.item import Item
-from kvstore.core.wal import RecoveredReplica
 from kvstore.errors import Corrupt
 from kvstore.files import OsFiles
 from kvstore.node.disk.tablets import needs_tablet
@@ -24,6 +23,7 @@ from kvstore.store import MemoryEngines
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.kv import ops
+from kvstore.wal import RecoveredReplica
 
 
 def export(path: Path, prefix: bytes, replica: RecoveredReplica | None = None, *, has_log: bool) -> None:

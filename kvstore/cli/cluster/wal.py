@@ -33,7 +33,7 @@ def dump(settings: Settings, directory: str, shard: int | None) -> None:
       kvctl wal dump /var/lib/kvstore/n1
       kvctl wal dump /var/lib/kvstore/n1 --shard 3 -o jsonl
     """
-    from kvstore.core.wal.dump import dump as read
+    from kvstore.wal.dump import dump as read
 
     warn_of_other_cores(directory)
     inside = Path(directory) / "wal"

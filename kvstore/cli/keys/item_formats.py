@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from kvstore.cli.failures import Failure
-from kvstore.cli.keys.item_lines import Line, from_fields, has_flags, of_consul, of_kvctl
+from kvstore.cli.keys.item_lines import ImportedKey, from_fields, has_flags, of_consul, of_kvctl
 from kvstore.errors import InvalidArgument
 
-Reader = Callable[[dict[str, Any]], Line]
+Reader = Callable[[dict[str, Any]], ImportedKey]
 
 _CHOICE: Final = "give --format kvctl if the values are text, or --format consul if they are base64"
 
@@ -35,12 +35,12 @@ def choose(given: str | None, array: Sequence[Any] | None, from_line: int) -> Re
     return from_fields
 
 
-def _of_line(fields: dict[str, Any]) -> Line:
+def _of_line(fields: dict[str, Any]) -> ImportedKey:
     if has_flags(fields):
         raise InvalidArgument(f"it has `flags`: {_CHOICE}")
     return of_kvctl(fields)
 
 
-def _of_text(fields: dict[str, Any]) -> Line:
+def _of_text(fields: dict[str, Any]) -> ImportedKey:
     line = of_kvctl({name: value for name, value in fields.items() if name != "flags"})
     return line._replace(loses_flags=bool(fields.get("flags")))

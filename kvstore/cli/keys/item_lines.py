@@ -30,8 +30,8 @@ _IGNORED = ("revision", "create_revision", "version", "staleness_ms")
 """Fields that `ls -o jsonl` writes but that cannot be imported: the store assigns them."""
 
 
-class Line(NamedTuple):
-    """One parsed line."""
+class ImportedKey(NamedTuple):
+    """What one line of an import asks for."""
 
     put: Operation[PutResult]
     lease: str | None = None
@@ -65,7 +65,7 @@ def fields_in(item: Any) -> dict[str, Any]:
     return object_of(decoded, _EXPECTED)
 
 
-def from_fields(fields: dict[str, Any]) -> Line:
+def from_fields(fields: dict[str, Any]) -> ImportedKey:
     """Reads an object in the format that it has when seen alone."""
     return of_consul(fields) if has_flags(fields) else of_kvctl(fields)
 
@@ -74,7 +74,7 @@ def has_flags(fields: dict[str, Any]) -> bool:
     return fields.keys() - _CONSUL_SCOPES == {"key", "flags", "value"}
 
 
-def of_kvctl(fields: dict[str, Any]) -> Line:
+def of_kvctl(fields: dict[str, Any]) -> ImportedKey:
     unknown = sorted(set(fields).difference(_TEXTS, _NUMBERS, _IGNORED))
     if unknown:
         known = ", ".join((*_TEXTS, *_NUMBERS))
@@ -88,7 +88,7 @@ def of_kvctl(fields: dict[str, Any]) -> Line:
         lease=lease,
         content_type=given.get("content_type"),
     )
-    return Line(put, lease, given.get("lease_ttl_ms"))
+    return ImportedKey(put, lease, given.get("lease_ttl_ms"))
 
 
 def _checked(fields: dict[str, Any]) -> dict[str, Any]:
@@ -104,7 +104,7 @@ def _checked(fields: dict[str, Any]) -> dict[str, Any]:
     return given
 
 
-def of_consul(fields: dict[str, Any]) -> Line:
+def of_consul(fields: dict[str, Any]) -> ImportedKey:
     if not has_flags(fields := {"flags": 0} | fields):
         raise InvalidArgument("expected Consul's fields: key, value, and optionally flags")
     if any(fields.get(name, "default") != "default" for name in _CONSUL_SCOPES):
@@ -113,7 +113,7 @@ def of_consul(fields: dict[str, Any]) -> Line:
         raise InvalidArgument("flags: expected a whole number, as in Consul's export")
     given = _checked({"key": fields["key"], "value": fields["value"]})
     put = op.put(_octets(given, "key"), _from_base64(given.get("value", ""), "value"))
-    return Line(put, loses_flags=fields["flags"] != 0)
+    return ImportedKey(put, loses_flags=fields["flags"] != 0)
 
 
 def object_of(text: bytes | str, expected: str) -> dict[str, Any]:

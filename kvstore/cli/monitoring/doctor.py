@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 import click
 
 from kvstore.backup.full.files import incomplete, read_manifest
+from kvstore.backup_format.manifest import MANIFEST, Manifest
 from kvstore.base.encoding.cluster_status import ClusterRow, decode_status
 from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.failures import Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.monitoring import protection, samples
-from kvstore.core.backup.manifest import MANIFEST, Manifest
 from kvstore.errors import Corrupt, KvError, Unsupported
 from kvstore.service.diagnosis import checks, links
 from kvstore.service.diagnosis.checks import FAILED, OK, WARNING, Finding

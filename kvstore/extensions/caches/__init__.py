@@ -1,13 +1,13 @@
 """Caches whose entries are kept in the memory of the shards' leaders, and are not replicated."""
 
 from kvstore import reserved
-from kvstore.core.wire import peer
 from kvstore.extensions.caches import http
 from kvstore.extensions.caches.service import Caches
 from kvstore.extensions.extension import Extension, Metric
 from kvstore.rules.access.grants import ADMIN
 from kvstore.rules.caches.definition import document_of, parse_definition
 from kvstore.service.documents.kind import DocumentKind
+from kvstore.wire import peer
 
 
 def _metric(name: str, count: str, text: str) -> Metric:

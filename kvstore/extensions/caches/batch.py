@@ -9,7 +9,6 @@ from typing import Any
 
 import msgspec
 
-from kvstore.core.wire.cache_messages import CachedGet, CacheRequest
 from kvstore.errors import KvError, ShardSealed
 from kvstore.extensions.caches.pools import Hit, LeaderAnswer, Outcome, Pools, outcome_of
 from kvstore.node.replication.calls import ReadAnswer
@@ -18,6 +17,7 @@ from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
 from kvstore.types import ShardId
+from kvstore.wire.cache_messages import CachedGet, CacheRequest
 
 
 class BatchOutcomes(msgspec.Struct):

@@ -19,16 +19,6 @@ from typing import Any, Final, NamedTuple
 from kvstore.base.runtime.promises import sleep
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.base.runtime.turns import detach, run_job
-from kvstore.core.wire import peer
-from kvstore.core.wire.cache_messages import (
-    CacheCounts,
-    CachedFill,
-    CachedGet,
-    CachedLookup,
-    CachedPut,
-    CacheRequest,
-    EntryOp,
-)
 from kvstore.errors import Conflict, KvError, NotFound, OutcomeUnknown
 from kvstore.node.replication.calls import Done, Handler, UnloggedCall
 from kvstore.node.replication.replica import Replica
@@ -50,6 +40,16 @@ from kvstore.store.results import (
     code_of,
 )
 from kvstore.types import ShardId, node_of
+from kvstore.wire import peer
+from kvstore.wire.cache_messages import (
+    CacheCounts,
+    CachedFill,
+    CachedGet,
+    CachedLookup,
+    CachedPut,
+    CacheRequest,
+    EntryOp,
+)
 
 log = logging.getLogger(__name__)
 

@@ -31,12 +31,12 @@ import msgspec
 from kvstore.base.encoding import api
 from kvstore.base.runtime.promises import Promise, gather, sleep, spawn
 from kvstore.base.runtime.turns import Turns, detach
-from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError, OutcomeUnknown, ShardSealed
 from kvstore.extensions.limits.leaderless import LeaderlessShards
 from kvstore.extensions.limits.policies import MatchedCheck
 from kvstore.node.replication.calls import Answer, Shortcut, WriteCall
 from kvstore.node.replication.routing.parts import Part, ask_by_key
+from kvstore.placement import ShardMap
 from kvstore.rules.limits import algorithms
 from kvstore.rules.limits.algorithms import Verdict
 from kvstore.rules.limits.headers import PolicyVerdict, never_passes

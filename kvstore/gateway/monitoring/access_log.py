@@ -36,7 +36,7 @@ _CONTROLS: Final = re.compile("[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\
 log = logging.getLogger("kvstore.gateway.access_log")
 
 
-class Line(msgspec.Struct, omit_defaults=True):
+class AccessEntry(msgspec.Struct, omit_defaults=True):
     time: str
     id: str
     method: str
@@ -121,11 +121,13 @@ class AccessLog:
                 fcntl.lockf(self._descriptor, operation)
 
 
-def _encoded(lines: list[Line]) -> bytes:
+def _encoded(lines: list[AccessEntry]) -> bytes:
     try:
         content = _encode_lines(lines)
     except UnicodeEncodeError:
-        content = _encode_lines([Line(*map(_encodable, msgspec.structs.astuple(each))) for each in lines])
+        content = _encode_lines(
+            [AccessEntry(*map(_encodable, msgspec.structs.astuple(each))) for each in lines]
+        )
     if content.isascii() and b"\x7f" not in content:
         return content
     return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", content.decode()).encode()
@@ -136,10 +138,10 @@ def _encodable(value: Any) -> Any:
     return value.encode("utf-8", "replace").decode() if isinstance(value, str) else value
 
 
-def _line(record: RequestRecord) -> Line:
+def _line(record: RequestRecord) -> AccessEntry:
     wall_s, seconds, request_id, method, path, status = record[:6]
     ended = _time_text(int(wall_s * 1000))
-    return Line(ended, request_id, method, path, status, round(seconds * 100_000) / 100, *record[6:])
+    return AccessEntry(ended, request_id, method, path, status, round(seconds * 100_000) / 100, *record[6:])
 
 
 @lru_cache(1)

@@ -9,13 +9,13 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire.peer import ChangeReaderSeen
 from kvstore.errors import InvalidArgument, NotFound
 from kvstore.node.features import CHANGE_READERS_KEY
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
 from kvstore.types import NodeId
+from kvstore.wire.peer import ChangeReaderSeen
 
 CHANGE_READERS_MAX: Final = 16
 

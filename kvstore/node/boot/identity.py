@@ -17,13 +17,13 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
-from kvstore.core.wire.boot_messages import EMPTY, MEMBER, REMOVED, STAGE_NAMES, Ballot, Id16, Proposal
-from kvstore.core.wire.peer import NodeAddress
 from kvstore.errors import Corrupt, Fatal
 from kvstore.files import FileLock, Files, Locked, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
 from kvstore.node.features import SUPPORTED, release_for
 from kvstore.types import NodeId
+from kvstore.wire.boot_messages import EMPTY, MEMBER, REMOVED, STAGE_NAMES, Ballot, Id16, Proposal
+from kvstore.wire.peer import NodeAddress
 
 log = logging.getLogger(__name__)
 

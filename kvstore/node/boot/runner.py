@@ -11,11 +11,11 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.core.wire.boot_messages import BootState
 from kvstore.errors import Fatal
 from kvstore.node.boot.agreement import Boot
 from kvstore.node.boot.identity import DataDirectory, DirectoryIdentity
 from kvstore.types import NodeId
+from kvstore.wire.boot_messages import BootState
 
 log = logging.getLogger(__name__)
 

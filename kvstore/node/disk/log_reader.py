@@ -15,11 +15,11 @@ from functools import partial
 from typing import Final
 
 from kvstore.base.runtime.protocols import Timer
-from kvstore.core.raft.messages import Ready
-from kvstore.core.wal import Found, Key, Wal
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
+from kvstore.raft.messages import Ready
 from kvstore.types import LogIndex, NodeId, ReplicaId, node_of
+from kvstore.wal import Found, Key, Wal
 
 log = logging.getLogger(__name__)
 

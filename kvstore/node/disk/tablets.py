@@ -1,7 +1,7 @@
 """Opens and creates tablets. A tablet is the database of one replica, in a directory of its own.
 
     DIR/identity     which node and cluster the directory belongs to (`boot/identity.py`)
-    DIR/wal/         the log (`kvstore.core.wal`)
+    DIR/wal/         the log (`kvstore.wal`)
     DIR/tablets/     one directory per replica
     DIR/snapshots/   checkpoints being sent or scrubbed; emptied at each start
     DIR/aside/       replicas that were wrong, or superseded by a recovery (`repair/aside.py`)
@@ -21,13 +21,11 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from kvstore import phrases
-from kvstore.core.raft import Core, RaftSettings, Restored
-from kvstore.core.raft.messages import Configuration, SnapshotMeta
-from kvstore.core.wal import Key, Recovered, RecoveredReplica, ShardCreated
-from kvstore.core.wire.boot_messages import ShardPlan
 from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
 from kvstore.files import FOUND_BY_FSCK, REMEDIES, Files, explained, join
 from kvstore.node.boot.identity import DirectoryRefused
+from kvstore.raft import Core, RaftSettings, Restored
+from kvstore.raft.messages import Configuration, SnapshotMeta
 from kvstore.store.engine.interface import Engine, Engines, kinds_of
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
@@ -42,6 +40,8 @@ from kvstore.types import (
     node_of,
     replica_id,
 )
+from kvstore.wal import Key, Recovered, RecoveredReplica, ShardCreated
+from kvstore.wire.boot_messages import ShardPlan
 
 log = logging.getLogger(__name__)
 

@@ -14,12 +14,12 @@ from typing import Any
 
 import msgspec
 
-from kvstore.core.wal import Wal
 from kvstore.node.disk.maintenance import MIB, Maintenance
 from kvstore.node.replication.host import Host
 from kvstore.store.engine.head_cache import HeadCacheBudget
 from kvstore.store.engine.interface import Engines
 from kvstore.types import LogIndex, NodeId, ShardId
+from kvstore.wal import Wal
 
 
 class TrimSettings(msgspec.Struct, frozen=True):

@@ -11,11 +11,11 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from kvstore.base.runtime.promises import settled
-from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError, ShardSealed
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.routing.descendants import holders_of
 from kvstore.node.replication.routing.router import Router
+from kvstore.placement import ShardMap
 from kvstore.store import commands
 from kvstore.store.format.keys import HOME_SHARD
 from kvstore.store.leases.ops import Ended, EndedGeneration, ShardDone

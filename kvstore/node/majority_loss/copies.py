@@ -20,10 +20,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvstore.base.runtime.promises import Promise, gather, spawn
-from kvstore.core.raft import membership
-from kvstore.core.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, HardState, SnapshotMeta
-from kvstore.core.wal import RecoveredReplica, ShardCreated, SnapshotInstalled
-from kvstore.core.wire import peer
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.meta.cluster_map import ClusterMap
@@ -35,10 +31,14 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.pending_requests import PendingRequests
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
+from kvstore.raft import membership
+from kvstore.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, HardState, SnapshotMeta
 from kvstore.store import commands
 from kvstore.store.majority_loss.ops import BeginRecovery, EndRecovery
 from kvstore.store.splits.copier import FIRST_INDEX
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term, incarnation_of, node_of
+from kvstore.wal import RecoveredReplica, ShardCreated, SnapshotInstalled
+from kvstore.wire import peer
 
 log = logging.getLogger(__name__)
 

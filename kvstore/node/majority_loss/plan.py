@@ -15,10 +15,9 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.core.placement import ShardMap
-from kvstore.core.raft.quorum import majority
-from kvstore.core.wire.peer import ReplicaCopy
 from kvstore.node.repair.lineage import UNKNOWN_MAX, supersedes, with_ancestors
+from kvstore.placement import ShardMap
+from kvstore.raft.quorum import majority
 from kvstore.types import (
     Incarnation,
     NodeId,
@@ -29,6 +28,7 @@ from kvstore.types import (
     node_of,
     replica_id,
 )
+from kvstore.wire.peer import ReplicaCopy
 
 EMPTY_TABLET_BYTES: Final = 128 << 10
 

@@ -11,12 +11,12 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from kvstore.core.placement import ShardMap
-from kvstore.core.wire import peer
 from kvstore.node.moves.hosting import Hosting
 from kvstore.node.repair.lineage import supersedes, with_ancestors
 from kvstore.node.replication.host import Host
+from kvstore.placement import ShardMap
 from kvstore.types import NodeId, incarnation_of
+from kvstore.wire import peer
 
 log = logging.getLogger(__name__)
 

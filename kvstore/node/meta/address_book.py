@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable
 
 from kvstore.base.config import Config
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire import peer
 from kvstore.node.boot.identity import DirectoryIdentity
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.peers.handshake import Addresses
 from kvstore.node.replication.host import Host
 from kvstore.types import NodeId
+from kvstore.wire import peer
 
 
 def load_addresses(addresses: Addresses, identity: DirectoryIdentity, config: Config) -> None:

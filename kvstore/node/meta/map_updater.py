@@ -14,7 +14,6 @@ from typing import Final
 import msgspec
 
 from kvstore.base.runtime.promises import Promise, spawn
-from kvstore.core.placement.splits import Splits
 from kvstore.errors import Compacted, KvError
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
@@ -24,6 +23,7 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.scans import scan_all
 from kvstore.node.watch.source import ChangeSource
+from kvstore.placement.splits import Splits
 from kvstore.store.kv.ops import Item
 from kvstore.store.kv.queries import ChangePage, ChangeRow, Row
 from kvstore.types import META_SHARD

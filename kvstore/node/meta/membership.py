@@ -12,7 +12,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvstore.base.runtime.promises import sleep
-from kvstore.core.wire.peer import StatusReply
 from kvstore.errors import InvalidArgument, NodeRefused, NotFound
 from kvstore.node.features import release_for
 from kvstore.node.meta.cluster_map import (
@@ -35,6 +34,7 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
 from kvstore.types import NodeId, is_extra, machine_of
+from kvstore.wire.peer import StatusReply
 
 LOST_SHOWN: Final = 5
 ELECTION_POLL_S: Final = 0.1

@@ -1,15 +1,15 @@
-"""Turns the cluster map and the status reports of the nodes into the input of `kvstore.core.placement`."""
+"""Turns the cluster map and the status reports of the nodes into the input of `kvstore.placement`."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from kvstore.core.placement import Member, scores
-from kvstore.core.placement.balancer import Observation, ObservedShard
-from kvstore.core.wire.peer import LedShard, StatusReply
 from kvstore.node.meta.cluster_map import DEAD, DRAINING, MEMBER, ClusterMap
 from kvstore.node.replication.routing.router import Router
+from kvstore.placement import Member, scores
+from kvstore.placement.balancer import Observation, ObservedShard
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
+from kvstore.wire.peer import LedShard, StatusReply
 
 
 def living_shards(router: Router) -> tuple[ShardId, ...]:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire import peer
 from kvstore.node.meta.address_book import AddressBook
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.peers.settings import PeerSettings
 from kvstore.node.replication.host import Host
 from kvstore.types import NodeId
+from kvstore.wire import peer
 
 
 class PeerList:

@@ -15,8 +15,6 @@ from msgspec.structs import replace
 
 from kvstore.base.runtime.promises import sleep
 from kvstore.base.runtime.turns import run_job
-from kvstore.core.raft import quorum
-from kvstore.core.wire.peer import StatusReply
 from kvstore.errors import KvError
 from kvstore.node.meta.cluster_map import DRAINING, REMOVED, ClusterMap, decode_node, encode, node_key
 from kvstore.node.meta.observation import living_shards
@@ -24,7 +22,9 @@ from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
+from kvstore.raft import quorum
 from kvstore.types import META_SHARD, NodeId, ShardId, node_of
+from kvstore.wire.peer import StatusReply
 
 log = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""Carries out the split steps that `core/placement/splits.py` decides: copying, sealing and retiring.
+"""Carries out the split steps that `placement/splits.py` decides: copying, sealing and retiring.
 
 Every step may be repeated, also late and by a deposed leader of the meta shard. A shard is sealed only by its
 own log, and the record `shards` changes only by compare-and-swap.
@@ -15,20 +15,20 @@ from msgspec.structs import replace
 from kvstore import phrases
 from kvstore.base.runtime.promises import sleep
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.core.placement import Placement, ShardMap
-from kvstore.core.placement.balancer import Observation
-from kvstore.core.placement.splits import Splits, advanced, to_retire
-from kvstore.core.wire.peer import LedShard
 from kvstore.errors import ShardSealed
 from kvstore.node.features import SPLITS_KEY
 from kvstore.node.meta.cluster_map import ClusterMap, DesiredPlacement, decode_splits, encode, placement_key
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.routing.router import Router
+from kvstore.placement import Placement, ShardMap
+from kvstore.placement.balancer import Observation
+from kvstore.placement.splits import Splits, advanced, to_retire
 from kvstore.store import commands
 from kvstore.store.ops import BaseOp, R
 from kvstore.store.splits.ops import HAS_PREPARED, IS_CLOSED, IS_PINNED, NO_OBSTACLE, OTHER_MEMBERS, Seal
 from kvstore.store.txn.ops import Pause
 from kvstore.types import ReplicaId, ShardId
+from kvstore.wire.peer import LedShard
 
 log = logging.getLogger(__name__)
 

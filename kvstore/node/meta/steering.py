@@ -7,10 +7,10 @@ import logging
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Final
 
-from kvstore.core.placement import preference, scores
-from kvstore.core.placement.balancer import Observation
-from kvstore.core.wire.peer import StatusReply
+from kvstore.placement import preference, scores
+from kvstore.placement.balancer import Observation
 from kvstore.types import NodeId, ShardId
+from kvstore.wire.peer import StatusReply
 
 log = logging.getLogger(__name__)
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 
 import math
 
-from kvstore.core.placement import Member, ShardMap
-from kvstore.core.placement.domains import failure_domains
-from kvstore.core.placement.planner import LOAD_FACTOR_MAX
-from kvstore.core.placement.shares import fair_shares
-from kvstore.core.wal import Recovered
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.replication.host import Host
+from kvstore.placement import Member, ShardMap
+from kvstore.placement.domains import failure_domains
+from kvstore.placement.planner import LOAD_FACTOR_MAX
+from kvstore.placement.shares import fair_shares
+from kvstore.wal import Recovered
 
 
 def tablets_max(host: Host, cluster_map: ClusterMap, shard_map: ShardMap, recovered: Recovered) -> int:

@@ -7,8 +7,8 @@ from itertools import chain, repeat
 from typing import Final
 
 from kvstore.base.encoding.cluster_status import Move
-from kvstore.core.wire.peer import LedShard, SnapshotFetch
 from kvstore.types import NodeId, node_of
+from kvstore.wire.peer import LedShard, SnapshotFetch
 
 WAITING: Final = "waiting"
 """The new replica does not exist yet, because other moves go first or its node is unreachable."""

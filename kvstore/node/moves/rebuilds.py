@@ -11,7 +11,6 @@ import logging
 from typing import Final, NamedTuple
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire import peer
 from kvstore.errors import BY_CODE, KvError, NoLeader, OutcomeUnknown
 from kvstore.node.moves.driver import LeaderView, Moves
 from kvstore.node.moves.orphans import Orphans
@@ -19,6 +18,7 @@ from kvstore.node.moves.steps import replacement
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.pending_requests import PendingRequests
 from kvstore.types import NodeId, ReplicaId, ShardId, node_of
+from kvstore.wire import peer
 
 log = logging.getLogger(__name__)
 

@@ -19,10 +19,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from kvstore.core.raft.membership import Change
-from kvstore.core.raft.messages import Configuration
-from kvstore.core.raft.quorum import majority
 from kvstore.errors import InvalidArgument, Overloaded, Unavailable
+from kvstore.raft.membership import Change
+from kvstore.raft.messages import Configuration
+from kvstore.raft.quorum import majority
 from kvstore.types import Incarnation, NodeId, ReplicaId, incarnation_of, machine_of, node_of, replica_id
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire import peer
 from kvstore.node.disk.full_nodes import FullNodes
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.replication.succession import lag_s
 from kvstore.types import NodeId, ShardId, node_of
+from kvstore.wire import peer
 
 
 class Transfers:

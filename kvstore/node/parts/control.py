@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 
 from kvstore.base.config.exposure import needs_authentication
 from kvstore.base.encoding.cluster_status import TroubleCode
-from kvstore.core.wire.audit_messages import AuditReply, AuditRequest
 from kvstore.node.backup.change_readers import ChangeReaders
 from kvstore.node.health import Check, warning
 from kvstore.node.majority_loss.copies import Copies
@@ -28,6 +27,7 @@ from kvstore.node.parts.resources import Resources
 from kvstore.node.telemetry.surveys import PeerSurvey
 from kvstore.rules.access.directory import ON
 from kvstore.store.results import read_only_error
+from kvstore.wire.audit_messages import AuditReply, AuditRequest
 
 
 class Control:

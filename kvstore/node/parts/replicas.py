@@ -7,8 +7,6 @@ from functools import partial
 
 import msgspec
 
-from kvstore.core.wal import Recovered
-from kvstore.core.wire.boot_messages import ShardPlan
 from kvstore.files import join
 from kvstore.node.disk.tablets import is_of_meta_shard
 from kvstore.node.features import SERVED_KEY
@@ -40,6 +38,8 @@ from kvstore.node.telemetry.overflows import Overflows
 from kvstore.store.engine.interface import Engine
 from kvstore.store.machine import Machine
 from kvstore.types import ShardId
+from kvstore.wal import Recovered
+from kvstore.wire.boot_messages import ShardPlan
 
 
 class ReplicaHooks(msgspec.Struct, frozen=True, kw_only=True):

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from kvstore.base.runtime.protocols import Transport
-from kvstore.core.placement import ShardMap
-from kvstore.core.wire import peer
 from kvstore.node.disk.full_nodes import FullNodes
 from kvstore.node.health import Check, warning
 from kvstore.node.moves.transfers import Transfers
@@ -24,7 +22,9 @@ from kvstore.node.replication.status import Status
 from kvstore.node.settings_of import host_settings, requests_bytes_max, waiting_bytes_max
 from kvstore.node.splits.routes import ShardRoutes
 from kvstore.node.splits.sealed_count import SealedCount
+from kvstore.placement import ShardMap
 from kvstore.types import NodeId, ShardId
+from kvstore.wire import peer
 
 
 class Replication:

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire.peer import Hello
 from kvstore.types import NodeId
+from kvstore.wire.peer import Hello
 
 SOCKETS_PER_LANE_MAX: Final = 4
 """The most sockets kept per peer and lane. Besides its link, a peer may have sockets here that it meant for

@@ -14,7 +14,6 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.base.runtime.promises import sleep
 from kvstore.base.runtime.turns import run_job
-from kvstore.core.placement import hash_tag
 from kvstore.errors import Fatal, KvError, Overloaded, Unavailable
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.quotas import record
@@ -24,6 +23,7 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.parts import ask_shards
 from kvstore.node.replication.routing.router import Router
+from kvstore.placement import hash_tag
 from kvstore.store import commands
 from kvstore.store.ops import Packed, unpack
 from kvstore.store.quotas.ops import Refuse

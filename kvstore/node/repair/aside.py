@@ -15,13 +15,13 @@ from typing import Final
 import msgspec
 
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.core.wal import Key
 from kvstore.errors import DiskFailed, DiskFull, Fatal
 from kvstore.files import Files, join
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.repair.quarantine import QuarantinedReplica
 from kvstore.node.repair.writing import LogTail, TabletWriter, error_text, tail_of
 from kvstore.node.replication.replica import Replica
+from kvstore.wal import Key
 
 log = logging.getLogger(__name__)
 

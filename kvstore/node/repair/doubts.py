@@ -16,10 +16,10 @@ import msgspec
 
 from kvstore.base.runtime.promises import warn_on_error
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.core.wal import Key, Recovered
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
 from kvstore.types import Incarnation, LogIndex, ShardId
+from kvstore.wal import Key, Recovered
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from kvstore.core.placement import ShardMap
+from kvstore.placement import ShardMap
 from kvstore.types import ShardId
 
 UNKNOWN_MAX: Final = 1000

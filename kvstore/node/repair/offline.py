@@ -19,9 +19,6 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvstore import phrases
-from kvstore.core.raft import NO_SNAPSHOT, Core, RaftSettings
-from kvstore.core.wal import Key, Quarantined, Recovered, RecoveredReplica, Wal, WalSettings
-from kvstore.core.wal.recovery import recover
 from kvstore.errors import Corrupt
 from kvstore.files import Files, join, obstacle_in
 from kvstore.node.boot.identity import FILE, DataDirectory, DirectoryRefused, decode_identity
@@ -34,8 +31,11 @@ from kvstore.node.disk.tablets import (
     restored,
 )
 from kvstore.node.repair.doubts import forget_doubts_if_outdated
+from kvstore.raft import NO_SNAPSHOT, Core, RaftSettings
 from kvstore.store import Engines, read_snapshot_meta
 from kvstore.types import ReplicaId, replica_id
+from kvstore.wal import Key, Quarantined, Recovered, RecoveredReplica, Wal, WalSettings
+from kvstore.wal.recovery import recover
 
 _NOT_OPENED: Final = phrases.pattern_of(phrases.TABLET_UNOPENED)
 _NOT_THERE: Final = phrases.pattern_of(phrases.TABLET_GONE, phrases.ENTRIES_MISSING, phrases.TABLET_TOO_OLD)

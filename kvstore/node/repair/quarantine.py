@@ -15,12 +15,12 @@ import logging
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvstore.core.raft.messages import Entry
-from kvstore.core.wal import Key, Quarantined, RecoveredReplica
-from kvstore.core.wire import peer
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
+from kvstore.raft.messages import Entry
 from kvstore.types import Incarnation, ShardId, replica_id
+from kvstore.wal import Key, Quarantined, RecoveredReplica
+from kvstore.wire import peer
 
 log = logging.getLogger(__name__)
 

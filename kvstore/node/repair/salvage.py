@@ -8,15 +8,15 @@ from typing import Any
 
 import msgspec
 
-from kvstore.core.raft.messages import NORMAL, Entry
-from kvstore.core.wal import RecoveredReplica
 from kvstore.errors import DiskFailed, Fatal
 from kvstore.node.disk.tablets import check_fit
+from kvstore.raft.messages import NORMAL, Entry
 from kvstore.store import commands, ops
 from kvstore.store.engine import walks
 from kvstore.store.engine.interface import Engine
 from kvstore.store.engine.overlay import Overlay
 from kvstore.store.machine import Machine
+from kvstore.wal import RecoveredReplica
 
 
 class SalvageEngine:

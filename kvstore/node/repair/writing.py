@@ -6,13 +6,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from typing import Final, NamedTuple
 
-from kvstore.core.placement import ShardMap
-from kvstore.core.raft.messages import NORMAL, Entry, SnapshotMeta
-from kvstore.core.wal import Key, Wal
 from kvstore.errors import Corrupt, DiskFull, Fatal, KvError
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.repair.lineage import with_ancestors
 from kvstore.node.replication.replica import Replica
+from kvstore.placement import ShardMap
+from kvstore.raft.messages import NORMAL, Entry, SnapshotMeta
 from kvstore.store import commands
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format.records import SealRecord
@@ -20,6 +19,7 @@ from kvstore.store.machine import Machine
 from kvstore.store.splits.copier import Copier
 from kvstore.store.txn.ops import Decide
 from kvstore.types import Incarnation, LogIndex, ShardId
+from kvstore.wal import Key, Wal
 
 ENTRIES_AT_ONCE: Final = 500
 

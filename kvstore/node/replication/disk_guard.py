@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.core.wire.peer import DeleteAllowance
 from kvstore.errors import DiskFull, Fatal, Overloaded, ReadOnly
 from kvstore.node.replication.calls import WriteCall
 from kvstore.node.replication.host import Host
@@ -28,6 +27,7 @@ from kvstore.store.ops import BaseOp, Runs, unpack
 from kvstore.store.results import STANDBY_REFUSAL, Ok
 from kvstore.store.standby.ops import Stage
 from kvstore.types import META_SHARD, NodeId, ShardId, Term, node_of
+from kvstore.wire.peer import DeleteAllowance
 
 if TYPE_CHECKING:
     from kvstore.node.replication.routing.router import Router

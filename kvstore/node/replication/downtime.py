@@ -22,14 +22,14 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore import levels
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.raft.messages import NORMAL, Entry, VoteReply
-from kvstore.core.raft.quorum import has_quorum
-from kvstore.core.wal import ClockPair, ClockPairs
-from kvstore.core.wire.peer import PredictedClock
 from kvstore.node.replication.outage_meter import LONG_MS
 from kvstore.node.replication.replica import Replica
+from kvstore.raft.messages import NORMAL, Entry, VoteReply
+from kvstore.raft.quorum import has_quorum
 from kvstore.store import commands
 from kvstore.types import LogIndex, NodeId, ShardId, Term, node_of
+from kvstore.wal import ClockPair, ClockPairs
+from kvstore.wire.peer import PredictedClock
 
 if TYPE_CHECKING:
     from kvstore.node.replication.host import Host

@@ -15,7 +15,7 @@ import math
 from collections.abc import Container
 from typing import NamedTuple
 
-from kvstore.core.raft import Core, quorum
+from kvstore.raft import Core, quorum
 from kvstore.types import NodeId, node_of
 
 IN_USE_S = 0.5

@@ -14,8 +14,8 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore import levels
-from kvstore.core.raft import Core, NotLeader, ProposalDropped
 from kvstore.node.features import Features
+from kvstore.raft import Core, NotLeader, ProposalDropped
 from kvstore.store import commands
 from kvstore.store.long_outages import LongOutage
 from kvstore.store.machine import Machine

@@ -6,7 +6,7 @@ lead. `shard_clocks.py` sends and logs the values. `led_term` is the term in whi
 
 from __future__ import annotations
 
-from kvstore.core.raft import Core
+from kvstore.raft import Core
 from kvstore.store import commands
 from kvstore.store.machine import Machine
 from kvstore.types import Term

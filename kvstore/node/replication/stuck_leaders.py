@@ -9,9 +9,9 @@ import logging
 from collections.abc import Container
 from typing import Final
 
-from kvstore.core.raft.messages import Configuration
-from kvstore.core.raft.quorum import has_quorum
 from kvstore.node.replication.host import Host
+from kvstore.raft.messages import Configuration
+from kvstore.raft.quorum import has_quorum
 from kvstore.types import NodeId, node_of
 
 log = logging.getLogger(__name__)

@@ -13,8 +13,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvstore.core.raft.messages import AppendRequest
 from kvstore.node.replication.replica import Replica
+from kvstore.raft.messages import AppendRequest
 
 BYTES_MAX: Final = 192 << 20
 """Summed over all shards. It is generous, because a snapshot costs far more than outlasting a stall."""

@@ -8,8 +8,8 @@ from statistics import median_low
 from typing import Final
 
 from kvstore.base.runtime.measures import Recent
-from kvstore.core.placement.vitals import Vitals
 from kvstore.node.replication.host import Host
+from kvstore.placement.vitals import Vitals
 from kvstore.types import NodeId, machine_of
 
 SYNCS_MIN: Final = 5

@@ -11,11 +11,11 @@ from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
-from kvstore.core.placement import ShardMap
-from kvstore.core.raft import Core
-from kvstore.core.raft.quorum import has_quorum
-from kvstore.core.wire.rollback_messages import LogEnd
+from kvstore.placement import ShardMap
+from kvstore.raft import Core
+from kvstore.raft.quorum import has_quorum
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term, incarnation_of, node_of
+from kvstore.wire.rollback_messages import LogEnd
 
 Floor = tuple[Term, LogIndex]
 NO_FLOOR: Floor = (Term(0), LogIndex(0))

@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from kvstore.core.raft.quorum import has_quorum
-from kvstore.core.wire.rollback_messages import LogEnd, LogEndsRequest
 from kvstore.node.moves.steps import next_incarnation
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.rollback.answers import logged_voters
+from kvstore.raft.quorum import has_quorum
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term, node_of
+from kvstore.wire.rollback_messages import LogEnd, LogEndsRequest
 
 
 class _Fence(NamedTuple):

@@ -19,10 +19,10 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wal import MarksRecord, Recovered
-from kvstore.core.wire import rollback_messages as messages
 from kvstore.node.replication.host import Host
 from kvstore.types import Mark, NodeId, machine_of
+from kvstore.wal import MarksRecord, Recovered
+from kvstore.wire import rollback_messages as messages
 
 PERIOD_S: Final = 0.5
 """A mark rises at most once in this time, and the peers' marks are logged as often."""

@@ -21,8 +21,6 @@ from typing import Final
 from kvstore import levels
 from kvstore.base.runtime.promises import warn_on_error
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.placement import ShardMap
-from kvstore.core.wire import rollback_messages as messages
 from kvstore.errors import Fatal
 from kvstore.files import Files
 from kvstore.node.boot import refusal
@@ -34,7 +32,9 @@ from kvstore.node.rollback import vouched
 from kvstore.node.rollback.answers import Answers, floor_of, knows
 from kvstore.node.rollback.log_ends import LogEnds
 from kvstore.node.rollback.marks import PERIOD_S, Marks, is_older
+from kvstore.placement import ShardMap
 from kvstore.types import Mark, NodeId, machine_of
+from kvstore.wire import rollback_messages as messages
 
 log = logging.getLogger(__name__)
 

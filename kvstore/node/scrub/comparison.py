@@ -7,12 +7,12 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from kvstore.core.raft.quorum import majority
-from kvstore.core.wire.scrub_messages import ScrubReply
 from kvstore.node import safety
 from kvstore.node.scrub.exchange import ScrubExchange
 from kvstore.phrases import DISPUTED, WRONG
+from kvstore.raft.quorum import majority
 from kvstore.types import ReplicaId, ShardId
+from kvstore.wire.scrub_messages import ScrubReply
 
 
 async def compare(

@@ -16,9 +16,9 @@ import msgspec
 
 from kvstore.base.runtime.promises import in_thread, sleep
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.core.raft.messages import Entry
 from kvstore.errors import Corrupt, Fatal, Unavailable
 from kvstore.node.disk.tablets import Tablets
+from kvstore.raft.messages import Entry
 from kvstore.store.engine import walks
 from kvstore.store.engine.interface import Engine
 from kvstore.store.engine.overlay import Overlay

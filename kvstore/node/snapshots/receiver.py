@@ -22,16 +22,6 @@ from kvstore.base.checksums import crc32c
 from kvstore.base.runtime.promises import warn_on_error
 from kvstore.base.runtime.protocols import Lane, Runtime, Timer, Transport
 from kvstore.base.runtime.turns import detach
-from kvstore.core.raft.messages import SnapshotMeta
-from kvstore.core.wire import peer
-from kvstore.core.wire.snapshot_messages import (
-    SnapshotChunk,
-    SnapshotChunkRequest,
-    SnapshotFile,
-    SnapshotGone,
-    SnapshotManifest,
-    SnapshotManifestRequest,
-)
 from kvstore.errors import DiskFull, Fatal, Unavailable
 from kvstore.files import Files, is_full, join, parent
 from kvstore.node.scrub.reading import is_damage
@@ -44,8 +34,18 @@ from kvstore.node.snapshots.transfer import (
     manifest_problem,
     total_bytes,
 )
+from kvstore.raft.messages import SnapshotMeta
 from kvstore.store.engine.interface import IncompleteCopy
 from kvstore.types import NodeId, ShardId
+from kvstore.wire import peer
+from kvstore.wire.snapshot_messages import (
+    SnapshotChunk,
+    SnapshotChunkRequest,
+    SnapshotFile,
+    SnapshotGone,
+    SnapshotManifest,
+    SnapshotManifestRequest,
+)
 
 log = logging.getLogger(__name__)
 

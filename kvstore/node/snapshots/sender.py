@@ -21,16 +21,6 @@ from kvstore.base.checksums import crc32c
 from kvstore.base.runtime.promises import in_thread, sleep, warn_on_error
 from kvstore.base.runtime.protocols import Lane, Runtime, Transport
 from kvstore.base.runtime.turns import detach
-from kvstore.core.raft.messages import SnapshotMeta
-from kvstore.core.wire import peer
-from kvstore.core.wire.snapshot_messages import (
-    SnapshotChunk,
-    SnapshotChunkRequest,
-    SnapshotFile,
-    SnapshotGone,
-    SnapshotManifest,
-    SnapshotManifestRequest,
-)
 from kvstore.files import Files, join
 from kvstore.node.snapshots.transfer import (
     SnapshotSettings,
@@ -39,7 +29,17 @@ from kvstore.node.snapshots.transfer import (
     chunk_count,
     chunk_length,
 )
+from kvstore.raft.messages import SnapshotMeta
 from kvstore.types import LogIndex, NodeId, ShardId, Term
+from kvstore.wire import peer
+from kvstore.wire.snapshot_messages import (
+    SnapshotChunk,
+    SnapshotChunkRequest,
+    SnapshotFile,
+    SnapshotGone,
+    SnapshotManifest,
+    SnapshotManifestRequest,
+)
 
 log = logging.getLogger(__name__)
 

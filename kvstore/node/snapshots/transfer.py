@@ -3,7 +3,7 @@
 A snapshot is a checkpoint directory of a replica's database. The follower pulls it: first the manifest
 (names, sizes and a CRC32C per chunk), then the chunks, a few at a time. The sender keeps no state per
 receiver, so a lost frame, a reconnect or a repeated request only costs time. The messages are in
-`core/wire/snapshot_messages.py`.
+`wire/snapshot_messages.py`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from kvstore.core.wire.snapshot_messages import SnapshotFile, SnapshotManifest
+from kvstore.wire.snapshot_messages import SnapshotFile, SnapshotManifest
 
 REST_FACTOR: Final = 5.0
 """While the node serves clients, a transfer spaces its disk operations by this multiple of their duration."""

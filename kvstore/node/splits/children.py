@@ -11,16 +11,16 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
-from kvstore.core.placement import ShardMap
-from kvstore.core.raft.messages import Configuration, HardState, SnapshotMeta
-from kvstore.core.wal import Key, RecoveredReplica, ShardCreated, SnapshotInstalled
 from kvstore.node.moves.hosting import Hosting
 from kvstore.node.repair.doubts import DoubtsFile
 from kvstore.node.repair.quarantine import Quarantine
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.splits.copy import Copy, Half
+from kvstore.placement import ShardMap
+from kvstore.raft.messages import Configuration, HardState, SnapshotMeta
 from kvstore.types import Incarnation, LogIndex, ShardId, Term, incarnation_of, node_of
+from kvstore.wal import Key, RecoveredReplica, ShardCreated, SnapshotInstalled
 
 log = logging.getLogger("kvstore.node.splits.births")  # The released name, which log filters match.
 

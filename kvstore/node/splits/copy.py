@@ -12,12 +12,12 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from kvstore.base.runtime.promises import warn_on_error
-from kvstore.core.placement import ShardMap
-from kvstore.core.raft.messages import SnapshotMeta
 from kvstore.errors import Corrupt, DiskFull, Fatal
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
+from kvstore.placement import ShardMap
+from kvstore.raft.messages import SnapshotMeta
 from kvstore.store.engine.interface import Engine
 from kvstore.store.splits.copier import Copier
 from kvstore.types import Incarnation, ShardId

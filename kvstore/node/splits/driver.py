@@ -12,7 +12,6 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.base.runtime.protocols import Timer
-from kvstore.core.placement import ShardMap
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.moves.hosting import Hosting
@@ -21,6 +20,7 @@ from kvstore.node.replication.replica import Replica
 from kvstore.node.splits.children import ChildCreator
 from kvstore.node.splits.copy import Copy, Step
 from kvstore.node.splits.retirement import Retirement
+from kvstore.placement import ShardMap
 from kvstore.types import Incarnation, ShardId
 
 log = logging.getLogger(__name__)

@@ -12,13 +12,13 @@ from typing import Final
 
 from kvstore.base.runtime.promises import gather
 from kvstore.base.runtime.turns import detach
-from kvstore.core.wal import Key
 from kvstore.errors import KvError
 from kvstore.node.moves.hosting import Hosting
 from kvstore.node.repair.lineage import supersedes
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.router import Router
 from kvstore.store.restore.queries import FindRestore
+from kvstore.wal import Key
 
 ANSWER_S: Final = 2.0
 _RECOVERY_ID: Final = re.compile(rb".+/(\d+)")

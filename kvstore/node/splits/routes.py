@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from kvstore.core.placement import ShardMap
-from kvstore.core.wire.boot_messages import ShardPlan
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.replication.routing.router import Router
+from kvstore.placement import ShardMap
 from kvstore.types import NodeId, ShardId, node_of
+from kvstore.wire.boot_messages import ShardPlan
 
 NodesByShard = Mapping[ShardId, tuple[NodeId, ...]]
 

@@ -13,11 +13,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.placement.hashing import SHARDS_MAX
-from kvstore.core.wire.peer import ShardsSealed
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.router import Router
+from kvstore.placement.hashing import SHARDS_MAX
 from kvstore.types import NodeId, ShardId
+from kvstore.wire.peer import ShardsSealed
 
 
 class SealedCount:

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from heapq import nlargest
 from typing import Final
 
-from kvstore.core.wire.peer import ActivityReply, HotKey, SlowRequest
 from kvstore.reserved import GATEWAY
+from kvstore.wire.peer import ActivityReply, HotKey, SlowRequest
 
 WINDOW_S: Final = 10.0
 """Rates cover the current window and the one before it."""

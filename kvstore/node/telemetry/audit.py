@@ -17,10 +17,10 @@ from typing import Any, Final, Self
 import msgspec
 
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.core.wire.audit_messages import AuditLine, AuditReply, AuditRequest
 from kvstore.errors import ConfirmRequired, NotApplied, OutcomeUnknown, WrongRoute
 from kvstore.reserved import GATEWAY, GATEWAY_TOKEN_ID_CHARS
 from kvstore.rules.access.grants import printable
+from kvstore.wire.audit_messages import AuditLine, AuditReply, AuditRequest
 
 log = logging.getLogger("kvstore.audit")
 

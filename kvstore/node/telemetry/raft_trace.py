@@ -11,7 +11,7 @@ from typing import IO, Any
 
 import msgspec
 
-from kvstore.core.raft.messages import Message
+from kvstore.raft.messages import Message
 from kvstore.types import NodeId, ShardId
 
 Observer = Callable[[str, dict[str, Any]], None]

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.core.wire.peer import Rejected
+from kvstore.wire.peer import Rejected
 
 MINUTES: Final = 5
 """A rejection is counted in its own minute, and for this many more."""

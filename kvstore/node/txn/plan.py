@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from kvstore.core.placement import ShardMap
 from kvstore.node.replication.calls import Requester
+from kvstore.placement import ShardMap
 from kvstore.store import commands
 from kvstore.store.kv.ops import lease_of
 from kvstore.store.queues.ops import Complete

@@ -13,7 +13,6 @@ from typing import Any, Final
 from kvstore.base.reserve import fits_reserve
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.base.runtime.turns import Backlog
-from kvstore.core.placement import ShardMap
 from kvstore.errors import Overloaded, Unavailable
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.watch.events import Encoding, Stream
@@ -26,6 +25,7 @@ from kvstore.node.watch.positions import Ahead, At, behind
 from kvstore.node.watch.source import ChangeSource
 from kvstore.node.watch.tail import Tail
 from kvstore.node.watch.watcher import Listener, Subscription, Watcher
+from kvstore.placement import ShardMap
 from kvstore.types import ShardId
 
 PROGRESS_S: Final = 10.0

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from kvstore.core.placement import ShardMap, hash_tag
 from kvstore.node.watch.events import Events
+from kvstore.placement import ShardMap, hash_tag
 from kvstore.store.kv.changes import ChangeOptions
 from kvstore.types import ShardId
 

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from kvstore.core.placement import ShardMap
-from kvstore.core.placement.hashing import TOKEN_BITS
 from kvstore.errors import Compacted
+from kvstore.placement import ShardMap
+from kvstore.placement.hashing import TOKEN_BITS
 from kvstore.types import ShardId
 
 

@@ -19,9 +19,9 @@ from itertools import pairwise, repeat
 from typing import Any, Final, NamedTuple
 
 from kvstore.base.encoding import api
-from kvstore.core.placement import ShardMap
 from kvstore.errors import InvalidArgument
 from kvstore.node.watch.lineage import UnknownShards, collapse, inherit
+from kvstore.placement import ShardMap
 from kvstore.store.journal import COMMITS_MAX
 from kvstore.types import ShardId
 

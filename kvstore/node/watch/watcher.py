@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Protocol
 
-from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError
 from kvstore.node.watch.events import Encoding, Event, Events, Stream
 from kvstore.node.watch.interests import Interest
 from kvstore.node.watch.lineage import spread
 from kvstore.node.watch.positions import Ahead, At, before, revision_of, seal_all, seal_some
+from kvstore.placement import ShardMap
 from kvstore.reserved import is_queue_bookkeeping
 from kvstore.types import ShardId
 

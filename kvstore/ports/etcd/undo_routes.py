@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TypedDict
 
+from kvstore.backup_format.undo import EtcdChanges, Undone
 from kvstore.base.encoding import api
-from kvstore.core.backup.undo import EtcdChanges, Undone
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes

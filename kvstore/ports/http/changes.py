@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.base.encoding import api
-from kvstore.core.backup.messages import (
+from kvstore.backup_format.messages import (
     CutAnswer,
     CutRequest,
     FollowerList,
@@ -17,6 +16,7 @@ from kvstore.core.backup.messages import (
     LeasesRequest,
     Report,
 )
+from kvstore.base.encoding import api
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
 from kvstore.ports.http.shards import parse_shard

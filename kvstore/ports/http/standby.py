@@ -6,9 +6,9 @@ from typing import Final
 
 import msgspec
 
+from kvstore.backup_format.switchover import SourceState, SourceStep, TargetState, TargetStep
 from kvstore.base.encoding import api, bodies
 from kvstore.base.encoding.admin_bodies import MirrorClaim, MirrorFeed
-from kvstore.core.backup.switchover import SourceState, SourceStep, TargetState, TargetStep
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from kvstore.backup_format.undo import RedisChanges, Undone
 from kvstore.base.encoding import bodies
 from kvstore.base.encoding.value_count import ValueLimits
-from kvstore.core.backup.undo import RedisChanges, Undone
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
 from kvstore.ports.redis.browser_routes import database_in_path

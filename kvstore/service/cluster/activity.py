@@ -7,7 +7,6 @@ from typing import Final, NotRequired, Required, TypedDict
 
 from kvstore import levels
 from kvstore.base.runtime.promises import Promise
-from kvstore.core.wire.peer import ActivityReply, ActivityRequest
 from kvstore.node.replication.status import ASK_S
 from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.rules.access.caller import Caller
@@ -15,6 +14,7 @@ from kvstore.service.backend import Backend
 from kvstore.service.cluster.key_spaces import InSpace, fields_of, may_read
 from kvstore.service.context import Context
 from kvstore.types import NodeId
+from kvstore.wire.peer import ActivityReply, ActivityRequest
 
 FRESH_S: Final = 1.0
 """The nodes' reports are cached for this long, for all callers."""

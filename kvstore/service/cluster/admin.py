@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize, check_fields
 from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, PlanRow, ShardRow
-from kvstore.core.placement import ShardMap
 from kvstore.errors import NoLeader, NotFound
+from kvstore.placement import ShardMap
 from kvstore.rules.access.caller import joiner_name
 from kvstore.rules.access.grants import ADMIN, BACKUP
 from kvstore.service.backend import Backend

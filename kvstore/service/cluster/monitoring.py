@@ -8,9 +8,9 @@ import msgspec
 
 from kvstore import __version__
 from kvstore.base.encoding.cluster_status import StandbyRow
-from kvstore.core.placement import hash_tag, token_of
 from kvstore.errors import NotReady
 from kvstore.node.health import Check
+from kvstore.placement import hash_tag, token_of
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context

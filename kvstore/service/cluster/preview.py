@@ -8,12 +8,12 @@ from functools import partial
 
 from kvstore.base.encoding.cluster_status import PlannedMove, PlannedNode, PlanRow
 from kvstore.base.runtime.promises import in_thread
-from kvstore.core.placement import Member, Placement, plan_placement
-from kvstore.core.placement.domains import excess, failure_domains
-from kvstore.core.placement.risks import risks
 from kvstore.node.meta.observation import living_shards, members_of
 from kvstore.node.moves.manual import moved
 from kvstore.node.node import Node
+from kvstore.placement import Member, Placement, plan_placement
+from kvstore.placement.domains import excess, failure_domains
+from kvstore.placement.risks import risks
 from kvstore.types import NodeId, ShardId
 
 

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Final, TypedDict
 
-from kvstore.core.wire.peer import Measures
 from kvstore.types import NodeId, machine_of
+from kvstore.wire.peer import Measures
 
 METRICS: Final = ("kv_disk_used_bytes",)
 """The metrics that this module reads."""

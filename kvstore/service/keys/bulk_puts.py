@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-from kvstore.core.placement import ShardMap
 from kvstore.errors import ShardSealed
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.routing.parts import Part, numbered
+from kvstore.placement import ShardMap
 from kvstore.rules.access.caller import UNRESTRICTED
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context

@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from kvstore.base.runtime.promises import gather, spawn
-from kvstore.core.placement import ShardMap
 from kvstore.errors import ShardSealed
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.watch.lineage import UnknownShards, inherit
+from kvstore.placement import ShardMap
 from kvstore.store.kv.queries import Revision, Revisions
 from kvstore.types import ShardId
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.core.placement import ShardMap
+from kvstore.placement import ShardMap
 from kvstore.types import ShardId
 
 _CHANGE_BITS: Final = 40

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from kvstore.core.raft.messages import Configuration
 from kvstore.errors import Corrupt, Fatal
+from kvstore.raft.messages import Configuration
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.results import OK
 from kvstore.types import ClockMs, Term

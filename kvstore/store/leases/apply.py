@@ -28,7 +28,7 @@ from typing import Final
 
 import msgspec
 
-from kvstore.core.backup.rows import LeaseRow
+from kvstore.backup_format.rows import LeaseRow
 from kvstore.reserved import ETCD_TAG
 from kvstore.store import deadlines, outages
 from kvstore.store.engine.interface import Engine

@@ -17,10 +17,10 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from kvstore.base.checksums import crc32c, extend_crc
-from kvstore.core.placement.hashing import ShardMap
-from kvstore.core.raft import membership
-from kvstore.core.raft.messages import SnapshotMeta
 from kvstore.errors import DiskFull, Fatal
+from kvstore.placement.hashing import ShardMap
+from kvstore.raft import membership
+from kvstore.raft.messages import SnapshotMeta
 from kvstore.store.counters.apply import room_taken_by
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys

@@ -15,8 +15,8 @@ from typing import Final
 
 import msgspec
 
-from kvstore.core.placement.hashing import TOKEN_BITS, ShardMap, token_of
 from kvstore.errors import Fatal
+from kvstore.placement.hashing import TOKEN_BITS, ShardMap, token_of
 from kvstore.store import deadlines
 from kvstore.store.counters.apply import home_of_counter
 from kvstore.store.engine.interface import Engine

@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.core.backup.changes import clocks_by_key
+from kvstore.backup_format.changes import clocks_by_key
 from kvstore.store import outage_spans
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attributes

@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
-from kvstore.core.backup.changes import are_all_shards
-from kvstore.core.backup.mirror import position_of
+from kvstore.backup_format.changes import are_all_shards
+from kvstore.backup_format.mirror import position_of
 from kvstore.store.standby.ops import CutFacts
 
 HOME_KEY: Final = b"_standby"

@@ -13,8 +13,8 @@ import msgpack
 import msgspec
 import redis
 
+from kvstore.backup_format.undo import CHANGES_MAX, MEMBERS_MAX
 from kvstore.base.config.settings import MIB
-from kvstore.core.backup.undo import CHANGES_MAX, MEMBERS_MAX
 from kvstore.extensions.limits.policies import OWN_LIMITS_MAX
 from kvstore.rules.access import directory
 from kvstore.rules.experiments import document

@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from math import ceil
 
-from kvstore.core.placement import Member, Placement, plan_placement
-from kvstore.core.placement.domains import failure_domains
-from kvstore.core.placement.planner import LOAD_FACTOR_MAX
-from kvstore.core.placement.shares import fair_shares
 from kvstore.node.meta.cluster_map import MEMBER, ClusterMap
 from kvstore.node.replication.replica import Replica
+from kvstore.placement import Member, Placement, plan_placement
+from kvstore.placement.domains import failure_domains
+from kvstore.placement.planner import LOAD_FACTOR_MAX
+from kvstore.placement.shares import fair_shares
 from kvstore.types import NodeId, ShardId, node_of
 from tests.sim.world.cluster import SimCluster
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.core.placement import ShardMap
 from kvstore.node.replication.replica import Replica
+from kvstore.placement import ShardMap
 from kvstore.store.format import keys
 from kvstore.store.machine import Machine
 from kvstore.store.splits.copier import FIRST_INDEX

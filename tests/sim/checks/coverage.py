@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from kvstore.core.raft import Core
-from kvstore.core.raft.messages import Ready
-from kvstore.core.raft.role import Role
-from kvstore.core.wal import Key
 from kvstore.node.replication.calls import Call
 from kvstore.node.replication.replica import Replica
+from kvstore.raft import Core
+from kvstore.raft.messages import Ready
+from kvstore.raft.role import Role
 from kvstore.types import ReplicaId, ShardId, Term
+from kvstore.wal import Key
 from tests.sim.faults.ambush import MOMENTS, MOVE_MOMENTS, SPLIT_MOMENTS, TXN_MOMENTS
 from tests.sim.faults.drawn import ALL_FAULTS
 from tests.sim.faults.limp import MANNERS
@@ -109,7 +109,7 @@ FAKES: dict[str, tuple[str, ...]] = {
     ),
     "nothing (it only sends commands that read, for the console)": ("kvstore.ports.redis.service.browsing",),
     "nothing (tools that read the files of a stopped node)": (
-        "kvstore.core.wal.dump",
+        "kvstore.wal.dump",
         "kvstore.node.repair.salvage",
     ),
     "nothing (the simulated network speaks no TLS)": (

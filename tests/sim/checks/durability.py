@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvstore.core.raft.messages import AppendReply, Message, Ready, VoteReply, VoteRequest
-from kvstore.core.wal import Record
 from kvstore.node.replication.replica import Replica
+from kvstore.raft.messages import AppendReply, Message, Ready, VoteReply, VoteRequest
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term, machine_of, node_of
+from kvstore.wal import Record
 
 if TYPE_CHECKING:
     from tests.sim.world.cluster import Process

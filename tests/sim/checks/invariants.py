@@ -6,9 +6,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from kvstore.core.raft import Core
 from kvstore.errors import Corrupt
 from kvstore.node.replication.replica import Replica
+from kvstore.raft import Core
 from kvstore.types import ReplicaId, ShardId
 from tests.sim.checks.membership import Membership
 from tests.sim.checks.pace import Pace

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from kvstore.core.raft.messages import CONFIGURATION, Configuration
-from kvstore.core.raft.quorum import majority
-from kvstore.core.wal import Key, Record, ShardCreated
 from kvstore.node.repair.quarantine import QuarantinedReplica
 from kvstore.node.replication.replica import Replica
+from kvstore.raft.messages import CONFIGURATION, Configuration
+from kvstore.raft.quorum import majority
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, machine_of, node_of, replica_id
+from kvstore.wal import Key, Record, ShardCreated
 from tests.support.raft_invariants import InvariantViolated
 
 if TYPE_CHECKING:

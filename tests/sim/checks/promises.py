@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from kvstore.core.raft.messages import AppendReply, Message, VoteReply, VoteRequest
-from kvstore.core.wal import HardStateRecord
 from kvstore.node.replication.replica import Replica
+from kvstore.raft.messages import AppendReply, Message, VoteReply, VoteRequest
 from kvstore.types import ReplicaId, Term
+from kvstore.wal import HardStateRecord
 from tests.support.raft_invariants import InvariantViolated
 
 if TYPE_CHECKING:

@@ -9,10 +9,19 @@ from typing import Any
 
 import msgspec
 
+from kvstore.backup_format.changes import (
+    Cut,
+    Item,
+    Keys,
+    Leases,
+    Position,
+    Records,
+    ShardPosition,
+    StreamLost,
+)
+from kvstore.backup_format.reader import Outcomes, Reader, Request, Steps, Wait
+from kvstore.backup_format.rows import KeyRow
 from kvstore.base.http.messages import Response
-from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records, ShardPosition, StreamLost
-from kvstore.core.backup.reader import Outcomes, Reader, Request, Steps, Wait
-from kvstore.core.backup.rows import KeyRow
 from kvstore.errors import BY_CODE, KvError, Unavailable
 from kvstore.store.stream.rows import slot_of
 from kvstore.types import NodeId

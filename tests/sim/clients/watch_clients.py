@@ -18,9 +18,9 @@ from urllib.parse import parse_qs
 
 from kvstore.base.encoding import api
 from kvstore.base.http.messages import Request, Response
-from kvstore.core.placement.hashing import TOKEN_BITS, ShardMap
 from kvstore.errors import Corrupt, KvError
 from kvstore.node.watch.positions import At, before, behind, revision_of
+from kvstore.placement.hashing import TOKEN_BITS, ShardMap
 from kvstore.reserved import is_queue_bookkeeping
 from kvstore.types import META_SHARD, ShardId
 from tests.sim.clients.caller import Caller, parse

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from kvstore.core.raft.messages import (
+from kvstore.node.replication.replica import Replica
+from kvstore.raft.messages import (
     CONFIGURATION,
     EMPTY,
     NORMAL,
@@ -25,12 +26,11 @@ from kvstore.core.raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from kvstore.core.wal import Record, ShardCreated
-from kvstore.core.wire import peer
-from kvstore.node.replication.replica import Replica
 from kvstore.store.splits.ops import SEAL
 from kvstore.store.txn import ops as txn_commands
 from kvstore.types import Incarnation, NodeId, ShardId, node_of
+from kvstore.wal import Record, ShardCreated
+from kvstore.wire import peer
 
 if TYPE_CHECKING:
     from tests.sim.faults.drawn import Faults

@@ -14,11 +14,11 @@ from random import Random
 from typing import Any
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.raft import NotLeader, ProposalDropped
-from kvstore.core.raft.membership import Change
-from kvstore.core.raft.messages import Configuration
 from kvstore.errors import InvalidArgument
 from kvstore.files import join
+from kvstore.raft import NotLeader, ProposalDropped
+from kvstore.raft.membership import Change
+from kvstore.raft.messages import Configuration
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
 from tests.sim.faults.ambush import Ambush
 from tests.sim.faults.rot import WAL, rot_place

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from random import Random
 
-from kvstore.core.wal.batch import nonce_of, starts
-from kvstore.core.wal.segment import HEADER_BYTES, number_of
 from kvstore.files import join
+from kvstore.wal.batch import nonce_of, starts
+from kvstore.wal.segment import HEADER_BYTES, number_of
 from tests.sim.world.cluster import DATA
 from tests.support.sim_files import SimFiles
 

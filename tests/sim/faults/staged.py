@@ -14,8 +14,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.raft.membership import Change
-from kvstore.core.raft.progress import ProgressState
+from kvstore.raft.membership import Change
+from kvstore.raft.progress import ProgressState
 from kvstore.types import NodeId, ShardId, Term, node_of
 from tests.sim.faults.ambush import MOVE_MOMENTS, SPLIT_MOMENTS, TXN_MOMENTS
 

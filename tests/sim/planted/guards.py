@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.raft.messages import Ready
-from kvstore.core.wal import Record
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.log_writer import LogWriter, SyncWaiter
 from kvstore.node.replication.replica import Replica
+from kvstore.raft.messages import Ready
 from kvstore.store.apply import apply_ops
 from kvstore.store.results import CommandResult
 from kvstore.store.write_batch import WriteBatch
+from kvstore.wal import Record
 
 Remove = Callable[[pytest.MonkeyPatch], None]
 

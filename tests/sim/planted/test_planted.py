@@ -9,11 +9,11 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.core.wal import Wal
 from kvstore.node.replication.host import Host
 from kvstore.node.txn.coordinator import Transactions
 from kvstore.ports.redis.engine.database import Database
 from kvstore.store.machine import Machine
+from kvstore.wal import Wal
 from tests.sim.planted.bugs import MUTATIONS, Mutation
 from tests.sim.planted.replay import recorded_seeds, replay
 from tests.sim.planted.verdicts import Accident, Verdict, staged_test_of, try_seed, try_staged

@@ -12,12 +12,12 @@ import msgspec
 
 from kvstore.base.http.messages import Response
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.raft.messages import NORMAL, AppendRequest
-from kvstore.core.wire import peer
 from kvstore.errors import Unsupported
 from kvstore.levels import OLDEST
 from kvstore.node.features import SUPPORTED, Features
+from kvstore.raft.messages import NORMAL, AppendRequest
 from kvstore.types import META_SHARD, NodeId
+from kvstore.wire import peer
 from tests.sim.faults.drawn import Faults
 from tests.sim.runs.aim import Aim
 from tests.sim.world.cluster import Process

@@ -148,7 +148,7 @@ def test_every_module_of_a_node_runs_here_or_is_listed_as_replaced() -> None:
         "    if module.name not in sys.modules: print(module.name)"
     )
     found = subprocess.run([sys.executable, "-c", listing], check=True, capture_output=True, cwd=ROOT)
-    programs = ("apps", "backup", "core.backup", "rules.caches", "cli", "client", "gateway", "testing")
+    programs = ("apps", "backup", "backup_format", "rules.caches", "cli", "client", "gateway", "testing")
     elsewhere = tuple(f"kvstore.{each}" for each in (*programs, "base.signatures"))
     missing = {name for name in found.stdout.decode().split() if not name.startswith(elsewhere)}
     listed = {name for names in FAKES.values() for name in names}

@@ -7,11 +7,11 @@ from typing import Any
 import msgspec
 
 from kvstore.base.http.messages import Response
-from kvstore.core.wire import peer
 from kvstore.node.features import SUPPORTED
 from kvstore.store import commands
 from kvstore.store.txn.ops import DECIDE
 from kvstore.types import NodeId, ShardId
+from kvstore.wire import peer
 from tests.sim.stages.script import N1, N2, N3, Pending, Script
 
 OPENING = 100

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 
 from kvstore.base.http.messages import Response
-from kvstore.core.raft.messages import Configuration
 from kvstore.files import join
+from kvstore.raft.messages import Configuration
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId
 from tests.sim.checks.invariants import ClusterInvariants
 from tests.sim.world.cluster import DATA, Process, SimCluster

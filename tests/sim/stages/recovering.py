@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 
 from kvstore.base.http.messages import Response
-from kvstore.core.raft.messages import AppendRequest
-from kvstore.core.wire import peer
+from kvstore.raft.messages import AppendRequest
 from kvstore.types import NodeId, ShardId
+from kvstore.wire import peer
 from tests.sim.checks.invariants import ClusterInvariants
 from tests.sim.stages.bank import JSON
 from tests.sim.stages.script import N1, Script

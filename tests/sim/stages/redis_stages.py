@@ -8,12 +8,12 @@ from typing import Any
 
 import msgspec
 
-from kvstore.core.wire import peer
 from kvstore.node.features import SUPPORTED
 from kvstore.ports.redis.service.wire import Multi, Pipeline, Watch
 from kvstore.rules.access.caller import UNRESTRICTED
 from kvstore.store.redis.space import prefix_of
 from kvstore.types import NodeId
+from kvstore.wire import peer
 from tests.sim.stages.script import N1, Script
 
 OK = b"+OK\r\n"

@@ -16,13 +16,13 @@ import msgspec
 
 from kvstore.base.config import Config
 from kvstore.base.http.messages import Request, Response
-from kvstore.core.raft.messages import Message
-from kvstore.core.wire import peer
 from kvstore.errors import Fatal
 from kvstore.node.boot.identity import Removed
 from kvstore.node.features import SUPPORTED
 from kvstore.node.replication.replica import Replica
+from kvstore.raft.messages import Message
 from kvstore.types import NodeId, ShardId
+from kvstore.wire import peer
 from tests.sim.checks.invariants import ClusterInvariants
 from tests.sim.stages.splits import request_change, unfinished_splits
 from tests.sim.world.cluster import Process, SimCluster

@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 
+from kvstore.backup_format.changes import Cut, Item, Keys, Leases, Position, Records, ShardPosition
+from kvstore.backup_format.mirror import Feeder, Step, position_of
 from kvstore.base.http.messages import Response
-from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records, ShardPosition
-from kvstore.core.backup.mirror import Feeder, Step, position_of
 from kvstore.types import NodeId
 from tests.sim.clients.stream_clients import ChangeReader, Copy, full_backup
 from tests.sim.stages.redis_stages import RedisScript

@@ -4,8 +4,8 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from unittest.mock import patch
 
-from kvstore.core.wire.boot_messages import ShardPlan
 from kvstore.types import META_SHARD
+from kvstore.wire.boot_messages import ShardPlan
 from tests.support import store_states
 from tests.support.live_cluster import SHARDS, LiveCluster
 

@@ -23,9 +23,6 @@ from kvstore.base.config import Config, NodeConfig, config_hash, parse_config
 from kvstore.base.http.messages import BodyStream, Request, Response
 from kvstore.base.http.messages import Sink as RequestSink
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.placement.hashing import TOKEN_BITS, ShardMap, token_of
-from kvstore.core.wire import peer
-from kvstore.core.wire.peer import PeerProtocolError
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.disk.trim import TrimSettings
@@ -37,10 +34,13 @@ from kvstore.node.peers.handshake import Addresses
 from kvstore.node.repair import offline
 from kvstore.node.replication.replica import Replica
 from kvstore.node.telemetry.raft_trace import Observe
+from kvstore.placement.hashing import TOKEN_BITS, ShardMap, token_of
 from kvstore.server.assembly import install
 from kvstore.store.engine.interface import Engines
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.types import NodeId, ShardId
+from kvstore.wire import peer
+from kvstore.wire.peer import PeerProtocolError
 from tests.sim.world.interpreter import SimInterpreter
 from tests.sim.world.network import Link, Network, SimTransport
 from tests.sim.world.world import DiskTimes, SimRuntime, World

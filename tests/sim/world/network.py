@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterable
 from random import Random
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire import peer
-from kvstore.core.wire.link_messages import Relayed
 from kvstore.types import NodeId
+from kvstore.wire import peer
+from kvstore.wire.link_messages import Relayed
 from tests.sim.world.bottleneck import Bottleneck, Connection
 from tests.sim.world.world import SimRuntime, World
 

@@ -12,11 +12,11 @@ from contextlib import suppress
 from random import Random
 
 from kvstore.base.config.cores import config_of_core, with_cores
-from kvstore.core.wire.boot_messages import REMOVED
 from kvstore.errors import Fatal
 from kvstore.node.boot.identity import DirectoryIdentity
 from kvstore.node.cores.directories import directory_of, extra_cores, identity_of
 from kvstore.types import META_SHARD, NodeId, machine_of
+from kvstore.wire.boot_messages import REMOVED
 from tests.sim.checks.at_rest import desired_nodes_of
 from tests.sim.world.cluster import DATA, Machine, SimCluster
 from tests.sim.world.shared_disk import SharedDisk

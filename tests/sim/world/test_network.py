@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire import peer
-from kvstore.core.wire.link_messages import Relayed
+from kvstore.wire import peer
+from kvstore.wire.link_messages import Relayed
 from tests.sim.stages.script import N1, N2, N3, SHARD
 from tests.sim.world.network import Network
 from tests.sim.world.world import World

@@ -4,7 +4,7 @@ import sys
 WITHOUT_THE_EXTENSION = """
 import sys
 sys.modules["google_crc32c._crc32c"] = None
-import kvstore.core.backup.blocks
+import kvstore.backup_format.blocks
 from kvstore.base.checksums import IS_SLOW, crc32c, extend_crc
 print(IS_SLOW, hex(extend_crc(crc32c(b"1234"), b"56789")))
 """

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.apps import Experiments, Limiter, NearCache, SharedCache
 from kvstore.client import Client, InvalidArgument, op, when
-from kvstore.core.placement import token_of
+from kvstore.placement import token_of
 from tests.support.either_client import cluster, kv  # noqa: F401
 
 

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from kvstore.base.config import Limits
-from kvstore.core.wire.cache_messages import CachedDelete, CachedGet, CachedPut
 from kvstore.errors import Denied, InvalidArgument, KvError, TooLarge, Unauthenticated
 from kvstore.extensions.limits.requests import Allowance, OneCheck, Peek, Reset
+from kvstore.wire.cache_messages import CachedDelete, CachedGet, CachedPut
 from tests.support.api_node import ApiNode
 from tests.support.service_calls import PlainContext, operations_of, outcome, promised
 from tests.support.shares import few

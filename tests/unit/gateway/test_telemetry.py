@@ -149,6 +149,8 @@ pages: {/home: {sections: {me: {backend: b, path: /me}}}}
 
 @pytest.mark.parametrize("user", ["a\x7f", "a\x85\x9b2J\u2028\u202eb\u2066\u200f", "\\\x9b\udcff"])
 def test_the_access_log_escapes_what_a_terminal_would_obey(user):
-    line = access_log._encoded([access_log.Line("", "", "GET", "/", 200, 0, 0, "", user=f"é{user}")]).decode()
+    line = access_log._encoded(
+        [access_log.AccessEntry("", "", "GET", "/", 200, 0, 0, "", user=f"é{user}")]
+    ).decode()
     assert line.removesuffix("\n").isprintable()
     assert json.loads(line)["user"] == f"é{user}".replace("\udcff", "?")

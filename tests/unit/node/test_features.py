@@ -8,17 +8,17 @@ from typing import get_args
 
 import pytest
 
-from kvstore.core.raft.messages import Message
-from kvstore.core.wal import Record
-from kvstore.core.wire.peer import PeerMessage
 from kvstore.errors import Unsupported
 from kvstore.levels import OLDEST
 from kvstore.node import features
 from kvstore.node.features import LEVELS, NODE_PREFIX, SUPPORTED, Features
+from kvstore.raft.messages import Message
 from kvstore.store import commands, queries
 from kvstore.store.kv.ops import PutOptions, RangeOptions
 from kvstore.store.ops import OPS
 from kvstore.store.txn import ops as txn_commands
+from kvstore.wal import Record
+from kvstore.wire.peer import PeerMessage
 
 AT_OLDEST = Path(__file__).with_name("at_oldest_level.txt")
 

@@ -3,9 +3,9 @@
 import pytest
 
 from kvstore import levels
-from kvstore.core.wire.peer import PROTOCOL, Hello, NodeAddress
 from kvstore.node.features import SUPPORTED
 from kvstore.node.migration import obstacles
+from kvstore.wire.peer import PROTOCOL, Hello, NodeAddress
 
 
 def hello(level, supported, release="", cluster_id=b"a" * 16, member_at=0):

@@ -7,13 +7,13 @@ import re
 import msgspec
 import pytest
 
-from kvstore.core.wire import peer
-from kvstore.core.wire.boot_messages import MEMBER
 from kvstore.errors import Corrupt, DiskFailed
 from kvstore.node.boot.identity import DirectoryRefused
 from kvstore.store.engine.memory import MemoryEngine, MemoryEngines
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.types import META_SHARD, NodeId, ReplicaId
+from kvstore.wire import peer
+from kvstore.wire.boot_messages import MEMBER
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script
 
 

@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.wire.peer import LedShard, StatusReply
-from kvstore.core.wire.scrub_messages import ScrubReply
 from kvstore.node import safety
 from kvstore.node.scrub.exchange import SILENCE
 from kvstore.phrases import DISPUTED, WRONG
+from kvstore.wire.peer import LedShard, StatusReply
+from kvstore.wire.scrub_messages import ScrubReply
 
 REPLIES = {
     **{digit: ScrubReply(0, 9, digit.encode()) for digit in "123"},

@@ -7,9 +7,9 @@ import logging
 import pytest
 
 import kvstore.ports.redis.engine.commands  # noqa: F401 - fills the table
-from kvstore.core.wire.audit_messages import AuditRequest
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.redis.engine.table import COMMANDS, NO_KEYS
+from kvstore.wire.audit_messages import AuditRequest
 from tests.support.api_node import ApiNode
 from tests.support.etcd_calls import secured_etcd
 from tests.support.users import as_user, settled, token_of

@@ -10,12 +10,12 @@ import pytest
 
 from kvstore import __version__
 from kvstore.base.config import Config
-from kvstore.core.wire.boot_messages import MEMBER
 from kvstore.files import OsFiles
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.server import main as command
 from kvstore.server import process as server
 from kvstore.store.engine.interface import MARKER_FILES
+from kvstore.wire.boot_messages import MEMBER
 
 CONFIG = """
 cluster: demo

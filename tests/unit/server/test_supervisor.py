@@ -9,10 +9,10 @@ import time
 
 import pytest
 
-from kvstore.core.wire.boot_messages import EMPTY, MEMBER, REMOVED
 from kvstore.files import OsFiles
 from kvstore.node.boot.identity import DirectoryIdentity, encode_identity
 from kvstore.node.cores.directories import directory_of
+from kvstore.wire.boot_messages import EMPTY, MEMBER, REMOVED
 
 PROGRAM = """
 import os, signal, sys, time

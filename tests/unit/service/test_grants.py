@@ -18,12 +18,12 @@ import kvstore.extensions
 import kvstore.ports.etcd.service
 import kvstore.ports.redis.service
 import kvstore.service
+from kvstore.backup_format import messages
+from kvstore.backup_format.switchover import SourceStep, TargetStep
+from kvstore.backup_format.undo import EtcdChange
 from kvstore.base.config import Limits
 from kvstore.base.encoding.admin_bodies import MirrorClaim, MirrorFeed, NewNode, Recover, Resize, Restore
 from kvstore.base.runtime.promises import Promise
-from kvstore.core.backup import messages
-from kvstore.core.backup.switchover import SourceStep, TargetStep
-from kvstore.core.backup.undo import EtcdChange
 from kvstore.errors import Denied, InvalidArgument, KvError, TooLarge, Unauthenticated
 from kvstore.node.quotas.record import Quota
 from kvstore.node.watch import Interest

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.raft.messages import VoteRequest
+from kvstore.raft.messages import VoteRequest
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, Script
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 
-from kvstore.core.wire.peer import Rejected
 from kvstore.node.telemetry.rejections import SUBJECTS_MAX, Rejections
+from kvstore.wire.peer import Rejected
 from tests.support.users import as_user, secured
 
 

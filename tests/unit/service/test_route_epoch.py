@@ -1,4 +1,4 @@
-from kvstore.core.placement import ShardMap
+from kvstore.placement import ShardMap
 from kvstore.service.view.route_epoch import epoch_of, predates
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.core.raft.messages import Configuration, Entry
+from kvstore.raft.messages import Configuration, Entry
 from kvstore.store import Machine, StoreLimits, commands, sessions
 from kvstore.store.commands import Op, RequestIdentity
 from kvstore.store.engine.head_cache import HeadCacheBudget

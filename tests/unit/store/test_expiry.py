@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.core.raft.messages import NORMAL, Configuration, Entry
+from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.store import Engines, commands
 from kvstore.store.machine import Machine
 from kvstore.types import LogIndex, Term

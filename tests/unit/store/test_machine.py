@@ -10,9 +10,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from kvstore.core.raft import membership
-from kvstore.core.raft.messages import Configuration, Entry, SnapshotMeta
 from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
+from kvstore.raft import membership
+from kvstore.raft.messages import Configuration, Entry, SnapshotMeta
 from kvstore.store import Engines, Machine, StoreLimits, commands, read_snapshot_meta
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.format import keys

@@ -10,10 +10,10 @@ from __future__ import annotations
 from contextlib import suppress
 
 from kvstore.base.runtime.promises import Promise
-from kvstore.core.placement import SHARDS_MAX, ShardMap
 from kvstore.errors import ShardSealed
 from kvstore.node.replication.calls import Answer
 from kvstore.node.replication.routing.router import Router
+from kvstore.placement import SHARDS_MAX, ShardMap
 from kvstore.store.kv.queries import Clock
 from kvstore.types import ShardId
 

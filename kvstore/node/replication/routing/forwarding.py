@@ -16,7 +16,6 @@ import msgspec
 
 from kvstore.base.budget import Budget
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire import peer
 from kvstore.errors import (
     BY_CODE,
     InvalidArgument,
@@ -51,6 +50,7 @@ from kvstore.store import queries
 from kvstore.store.queries import A, WaitingQuery
 from kvstore.store.results import CommandResult
 from kvstore.types import NodeId, ShardId
+from kvstore.wire import peer
 
 REMEMBERED_FORWARDS = 8192
 """How many ids of forwarded writes the receiver keeps, to recognise duplicate frames."""

@@ -11,10 +11,10 @@ from operator import itemgetter
 from sortedcontainers import SortedKeyList
 
 from kvstore.base.budget import Budget
-from kvstore.core.wire.peer import ForwardReply
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.held_reads import POLL_S, HeldReads
 from kvstore.types import NodeId
+from kvstore.wire.peer import ForwardReply
 
 
 class HeldReplies:

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from kvstore.base.runtime.promises import gather, spawn
-from kvstore.core.placement import ShardMap
 from kvstore.errors import ShardSealed
 from kvstore.node.replication.calls import ReadAnswer
+from kvstore.placement import ShardMap
 from kvstore.store.queries import A, Query
 from kvstore.types import ShardId
 

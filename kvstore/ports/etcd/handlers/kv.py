@@ -143,7 +143,7 @@ async def compact(call: EtcdCall, request: Message) -> Message:
 
 
 def _reading(call: EtcdCall) -> Reading:
-    return Reading(call.service.keys.line, call, call)
+    return Reading(call.service.keys.large_reads, call, call)
 
 
 async def _run(

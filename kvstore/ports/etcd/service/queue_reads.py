@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from kvstore.base.runtime.promises import Promise, then
 from kvstore.ports.etcd.service.ranges import Found, Ranges
-from kvstore.ports.etcd.service.reading import Line, Reading
+from kvstore.ports.etcd.service.reading import LargeReads, Reading
 from kvstore.ports.etcd.service.space import Space
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -21,10 +21,10 @@ from kvstore.store.etcd.tree import Range, RangeResponse
 class QueueReads:
     """Shares reads of a queue among its waiters. The caller must check the grants."""
 
-    def __init__(self, backend: Backend, space: Space, line: Line) -> None:
+    def __init__(self, backend: Backend, space: Space, large_reads: LargeReads) -> None:
         self._turns = backend.turns
         self._space = space
-        self._line = line
+        self._large_reads = large_reads
         self._ranges = Ranges(backend, space)
         self._next: dict[Range, Promise[Found] | None] = {}
         """For each queue that is being read now: the promise of the following read, or None if no waiter has
@@ -52,7 +52,7 @@ class QueueReads:
         self._turns.next().on_done(begin)
 
     async def _read(self, context: Context, request: Range) -> Found:
-        with Reading(self._line, context) as reading:
+        with Reading(self._large_reads, context) as reading:
             # Do not queue behind large reads, which would delay handing the lock over.
             reading.may_wait = False
             result = await self._space.read(EtcdRead(tree.packed(request)), reading.deadline)

@@ -47,7 +47,7 @@ class Queues:
     ) -> None:
         self._backend = backend
         self._keys = keys
-        self._reads = QueueReads(backend, space, keys.line)
+        self._reads = QueueReads(backend, space, keys.large_reads)
         self._leases = leases
         self._watches = watches
 

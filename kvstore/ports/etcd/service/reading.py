@@ -40,7 +40,7 @@ class MustWait(Exception):
     """The read is large. It must drop what it has, and await `Reading.wait` before it begins again."""
 
 
-class Line:
+class LargeReads:
     """The queue of a node's large reads. A read with a slow client keeps its place but lets others pass."""
 
     def __init__(self, backend: Backend) -> None:
@@ -95,9 +95,9 @@ class Line:
 class Reading:
     """Tracks one request's time and memory until its answer is built. Use it in a `with` statement."""
 
-    def __init__(self, line: Line, context: Context, client: Client | None = None) -> None:
-        self._line = line
-        self._backend = backend = line.backend
+    def __init__(self, large_reads: LargeReads, context: Context, client: Client | None = None) -> None:
+        self._large_reads = large_reads
+        self._backend = backend = large_reads.backend
         self._context = context
         self._client = client
         self._slices = Slices(backend.turns)
@@ -118,7 +118,7 @@ class Reading:
 
     def __exit__(self, *_: object) -> None:
         self.held.hold(0)
-        self._line.leave(self)
+        self._large_reads.leave(self)
 
     @property
     def has_room(self) -> bool:
@@ -132,7 +132,7 @@ class Reading:
     @property
     def foreign_bytes(self) -> int:
         """The bytes that the node's other answers hold, excluding reads that take turns with this one."""
-        readings = {self, *self._line.running} if self.may_wait else {self}
+        readings = {self, *self._large_reads.running} if self.may_wait else {self}
         return self._backend.answers.held_bytes - sum(each.held.count for each in readings)
 
     def is_over(self, now_s: float) -> bool:
@@ -167,14 +167,14 @@ class Reading:
         """Drops what was read, and waits in the queue of large reads. Raises: ReadTimeout."""
         self.byte_count = 0
         self.held.hold(0)
-        await self._line.wait(self)
+        await self._large_reads.wait(self)
         self._check()
 
     async def enter(self) -> None:
         """Takes a place among the large reads, before anything is read. Raises: ReadTimeout."""
         await self._backend.turns.next()
         self._check()
-        if not self._line.try_enter(self):
+        if not self._large_reads.try_enter(self):
             await self.wait()
 
     def _claim(self, *, is_long: bool) -> None:
@@ -182,11 +182,11 @@ class Reading:
         short read skips this while memory is plentiful."""
         backend = self._backend
         is_plentiful = self.has_room and backend.answers.held_bytes < backend.limits.answers_bytes_max // 4
-        if self.may_wait and (is_long or not is_plentiful) and not self._line.try_enter(self):
+        if self.may_wait and (is_long or not is_plentiful) and not self._large_reads.try_enter(self):
             raise MustWait
 
     def _gives_way(self) -> bool:
-        backend, running = self._backend, self._line.running
+        backend, running = self._backend, self._large_reads.running
         is_short = backend.answers.held_bytes >= backend.limits.answers_bytes_max // 2
         return is_short and self in running and self is not next(iter(running))
 

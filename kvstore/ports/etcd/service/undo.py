@@ -5,8 +5,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.backup_format.undo import EtcdChange, Outcome
 from kvstore.base.runtime.promises import gather, spawn
-from kvstore.core.backup.undo import EtcdChange, Outcome
 from kvstore.errors import LeaseNotFound, OutcomeUnknown, Overloaded, QuotaExceeded, TooLarge, Unavailable
 from kvstore.ports.etcd.service.keys import Keys
 from kvstore.ports.etcd.service.leases import EtcdLeases

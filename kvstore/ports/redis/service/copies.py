@@ -7,11 +7,11 @@ from typing import Final
 
 from kvstore.base.runtime.promises import Promise, sleep
 from kvstore.base.runtime.turns import detach
-from kvstore.core.wire.peer import LedShard
 from kvstore.ports.redis.service.wire import NATIVE_DB
 from kvstore.service.backend import Backend
 from kvstore.store.redis.space import prefix_of
 from kvstore.types import ShardId, Term
+from kvstore.wire.peer import LedShard
 
 FIRST_PAUSE_S: Final = 0.005
 LONGEST_PAUSE_S: Final = 0.5

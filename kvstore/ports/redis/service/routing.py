@@ -15,7 +15,6 @@ import msgspec
 
 from kvstore.base.budget import LARGE_BYTES
 from kvstore.base.runtime.promises import then
-from kvstore.core.wire import peer
 from kvstore.errors import InvalidArgument, KvError, Unavailable
 from kvstore.node.replication.calls import Done, Handler, ReadAnswer, UnloggedAnswer, UnloggedCall
 from kvstore.node.replication.replica import Replica
@@ -29,6 +28,7 @@ from kvstore.ports.redis.service.wire import Cancel, Ran, Request, SharedPipelin
 from kvstore.service.backend import Backend
 from kvstore.store.kv.queries import Revision, Revisions
 from kvstore.types import ShardId
+from kvstore.wire import peer
 
 READ_S_MAX: Final = 60.0
 """A read may run this long while its client is connected. It delays no other command, unlike a write."""

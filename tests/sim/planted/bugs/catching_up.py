@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from unittest.mock import patch
 
-from kvstore.core.raft import Core, progress, replication
-from kvstore.core.raft.progress import Progress, ProgressState
 from kvstore.node import safety
 from kvstore.node.health import Check
 from kvstore.node.moves import transfers
 from kvstore.node.parts.readiness import ReplicaReadiness
 from kvstore.node.replication.lag import Lag
 from kvstore.node.snapshots.transfer import Flow
+from kvstore.raft import Core, progress, replication
+from kvstore.raft.progress import Progress, ProgressState
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import sick
 

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from kvstore.core.backup.reader import Reader
+from kvstore.backup_format.reader import Reader
 from kvstore.node.backup.change_readers import ChangeReaders
 from kvstore.node.disk import maintenance, manual_compaction
 from kvstore.node.disk.full_nodes import FullNodes

@@ -6,15 +6,15 @@ from collections.abc import Iterator
 from unittest.mock import patch
 
 from kvstore.node.replication.routing import read_indexes
-from kvstore.ports.etcd.lean import path
-from kvstore.ports.etcd.service.reading import Line
+from kvstore.ports.etcd.fast_path import path
+from kvstore.ports.etcd.service.reading import LargeReads
 from kvstore.ports.etcd.service.serializable import SerializableRead
 from kvstore.service.identities import Identities
 from kvstore.store.kv import changes
 from tests.sim.planted.plant import planted
 
 TESTS = "tests/sim/stories/etcd/test_writes.py::"
-LEAN = "tests/sim/stories/etcd/test_lean.py::"
+FAST_PATH = "tests/sim/stories/etcd/test_fast_path.py::"
 
 
 @planted(
@@ -35,7 +35,7 @@ def etcd_write_resent_without_identity() -> Iterator[None]:
     sign="the line is stuck",
 )
 def etcd_read_never_leaves_the_line() -> Iterator[None]:
-    with patch.object(Line, "leave"):
+    with patch.object(LargeReads, "leave"):
         yield
 
 
@@ -54,7 +54,7 @@ def etcd_watch_ends_with_the_first_part() -> Iterator[None]:
 @planted(
     0,
     "a leader answers forwarded gets without asking a quorum",
-    shown_by=LEAN + "test_a_deposed_leader_answers_no_forwarded_get",
+    shown_by=FAST_PATH + "test_a_deposed_leader_answers_no_forwarded_get",
     sign="a stale read",
 )
 def deposed_leader_answers_forwarded_get() -> Iterator[None]:
@@ -70,7 +70,7 @@ def deposed_leader_answers_forwarded_get() -> Iterator[None]:
 @planted(
     0,
     "a failure branch shows a key whose compare would have held",
-    shown_by=LEAN + "test_a_create_succeeds_if_its_key_is_deleted_before_the_failure_branch_reads_it",
+    shown_by=FAST_PATH + "test_a_create_succeeds_if_its_key_is_deleted_before_the_failure_branch_reads_it",
     sign="the compare holds",
 )
 def failure_branch_is_not_compared() -> Iterator[None]:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from unittest.mock import patch
 
-from kvstore.core.raft import Core
 from kvstore.node.replication import failover, leader_lease
 from kvstore.node.replication.failover import Failover
 from kvstore.node.replication.leader_lease import LeaderLease
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.ticks import Ticks
+from kvstore.raft import Core
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from unittest.mock import patch
 
-from kvstore.core.raft import Core
-from kvstore.core.raft.evicted import Evicted
-from kvstore.core.raft.loads import Loads
-from kvstore.core.wal import Wal
-from kvstore.core.wal.kept import KeptSegments
 from kvstore.node.disk import log_reader
 from kvstore.node.disk.log_needs import Needs
 from kvstore.node.disk.log_reader import LogReader
 from kvstore.node.disk.maintenance import Maintenance
 from kvstore.node.snapshots.host import SnapshotHost
+from kvstore.raft import Core
+from kvstore.raft.evicted import Evicted
+from kvstore.raft.loads import Loads
+from kvstore.wal import Wal
+from kvstore.wal.kept import KeptSegments
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 

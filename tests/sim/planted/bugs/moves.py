@@ -8,14 +8,14 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from kvstore.core.raft.membership import Change
-from kvstore.core.wire import peer
 from kvstore.node.meta import membership, removals
 from kvstore.node.meta.cluster_map import REMOVED
 from kvstore.node.moves import driver, orphans, steps
 from kvstore.node.moves.hosting import Hosting
 from kvstore.node.scrub.consistency_checks import ConsistencyChecks
+from kvstore.raft.membership import Change
 from kvstore.types import NodeId, replica_id
+from kvstore.wire import peer
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 

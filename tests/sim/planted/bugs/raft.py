@@ -9,19 +9,19 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from kvstore.base.runtime import batching
-from kvstore.core.raft import candidate, leader, quorum, replication, rounds
-from kvstore.core.raft.core import Core
-from kvstore.core.raft.messages import AppendReply, HardState
-from kvstore.core.raft.rounds import confirm_rounds
-from kvstore.core.wal import HardStateRecord
-from kvstore.core.wal.segment import Segment
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.replication.succession import Succession
+from kvstore.raft import candidate, leader, quorum, replication, rounds
+from kvstore.raft.core import Core
+from kvstore.raft.messages import AppendReply, HardState
+from kvstore.raft.rounds import confirm_rounds
 from kvstore.store.machine import Machine
 from kvstore.types import LogIndex
+from kvstore.wal import HardStateRecord
+from kvstore.wal.segment import Segment
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 

@@ -8,12 +8,12 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from kvstore.core.raft import Core
 from kvstore.node.rollback import answers, marks, rejoining
 from kvstore.node.rollback.answers import Answers
 from kvstore.node.rollback.log_ends import LogEnds
 from kvstore.node.rollback.marks import Marks
 from kvstore.node.rollback.rejoining import Rejoining
+from kvstore.raft import Core
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 

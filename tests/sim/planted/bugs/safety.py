@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from unittest.mock import patch
 
-from kvstore.core.raft.quorum import majority
 from kvstore.node import safety
 from kvstore.node.replication.replica import Replica
 from kvstore.node.scrub import consistency_checks, scheduler
@@ -14,6 +13,7 @@ from kvstore.node.scrub.consistency_checks import ConsistencyChecks
 from kvstore.node.scrub.findings import Findings
 from kvstore.node.snapshots import contradictions
 from kvstore.node.snapshots import host as snapshots
+from kvstore.raft.quorum import majority
 from kvstore.store.kv import large_values
 from kvstore.store.machine import Machine
 from tests.sim.planted.plant import planted

@@ -19,7 +19,7 @@ from tests.sim.runs.aim import Aim
     sign="would not survive the zone",
 )
 def failure_domains_ignored() -> Iterator[None]:
-    with patch("kvstore.core.placement.planner.failure_domains", lambda *_: {}):
+    with patch("kvstore.placement.planner.failure_domains", lambda *_: {}):
         yield
 
 

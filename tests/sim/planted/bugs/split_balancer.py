@@ -8,8 +8,8 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from kvstore.core.placement import balancer, splits
 from kvstore.node.meta.removals import Removals
+from kvstore.placement import balancer, splits
 from tests.sim.planted.plant import planted
 
 TESTS = "tests/sim/stories/splits/test_balancer.py"

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterator
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.core.placement import ShardMap
 from kvstore.node.replication.calls import BaseCall, Call, UnloggedCall
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing import parts
 from kvstore.node.replication.routing.parts import Part
 from kvstore.node.replication.routing.router import Router
+from kvstore.placement import ShardMap
 from tests.sim.planted.plant import planted
 
 TESTS = "tests/sim/stories/splits/test_writes.py::"

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
+from kvstore.backup_format.switchover import is_last_cut
 from kvstore.client.transport.plan import _Execution
-from kvstore.core.backup.switchover import is_last_cut
 from kvstore.service.backup import standby as service
 from kvstore.store.kv.ops import Put
 from kvstore.store.ops import Runs

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from unittest.mock import patch
 
-from kvstore.core.placement import balancer, planner, scores
 from kvstore.node.replication.vitals import VitalsMeter
+from kvstore.placement import balancer, planner, scores
 from kvstore.service.diagnosis import links
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import sick

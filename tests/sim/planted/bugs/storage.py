@@ -6,10 +6,6 @@ from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.core.raft import follower, output
-from kvstore.core.raft.core import Core
-from kvstore.core.raft.log import RaftLog
-from kvstore.core.wal import Wal, recovery
 from kvstore.errors import Corrupt, DiskFailed, DiskFull
 from kvstore.node.disk.maintenance import Maintenance
 from kvstore.node.disk.tablets import Tablets
@@ -17,6 +13,9 @@ from kvstore.node.replication.log_writer import LogWriter
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.forwarding import Forwarder, ForwardReceiver
 from kvstore.node.snapshots.sender import SnapshotSender
+from kvstore.raft import follower, output
+from kvstore.raft.core import Core
+from kvstore.raft.log import RaftLog
 from kvstore.store import apply
 from kvstore.store.engine.memory import MemoryEngine
 from kvstore.store.format import keys
@@ -24,6 +23,7 @@ from kvstore.store.kv.ops import PUT
 from kvstore.store.results import CommandResult
 from kvstore.store.sessions import Session, Sessions
 from kvstore.store.write_batch import WriteBatch
+from kvstore.wal import Wal, recovery
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 

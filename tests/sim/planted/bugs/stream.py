@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from kvstore.core.backup import reader
+from kvstore.backup_format import reader
 from kvstore.node.backup import running_cut
 from kvstore.node.txn import cuts
 from kvstore.store.engine.change_index import ChangeIndex

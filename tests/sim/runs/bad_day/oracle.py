@@ -10,7 +10,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing
 from typing import NamedTuple
 
-from kvstore.core.wal.recovery import recover
 from kvstore.files import join
 from kvstore.node.boot.identity import FILE, decode_identity
 from kvstore.node.disk.tablets import directory_of
@@ -18,6 +17,7 @@ from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.machine import Machine
 from kvstore.types import META_SHARD, NodeId, ShardId
+from kvstore.wal.recovery import recover
 from tests.sim.world.cluster import DATA, Process, SimCluster
 
 

@@ -26,9 +26,9 @@ from msgspec.structs import replace
 
 from kvstore.backup.archive.catalog import Catalog
 from kvstore.backup.archive.moments import text_of
+from kvstore.backup_format.changes import Cut
+from kvstore.backup_format.manifest import MANIFEST
 from kvstore.cli import exit_codes
-from kvstore.core.backup.changes import Cut
-from kvstore.core.backup.manifest import MANIFEST
 from kvstore.node.features import SUPPORTED
 from tests.sim.clients.access_clients import bearer
 from tests.sim.clients.caller import Caller
@@ -56,7 +56,7 @@ STANDBY_FAULTS = ("kill", "power_loss", "pause", "partition", "transfer")
 SCALED = {
     "kvstore.store.standby.apply.HOLD_MS": (500,),
     "kvstore.store.standby.apply.RECORDS_MAX": (20, 10_000),
-    "kvstore.core.backup.mirror.BATCH_ROWS": (25, 1000),
+    "kvstore.backup_format.mirror.BATCH_ROWS": (25, 1000),
     "kvstore.service.backup.full.PAGE_ITEMS": (20, 1000),
     "kvstore.ports.redis.engine.commands.keys._DROPPED_KEYS_MAX": (1,),
 }

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from random import Random
 
-from kvstore.core.raft.quorum import majority
+from kvstore.raft.quorum import majority
 from kvstore.types import NodeId, ShardId, node_of
 from tests.sim.runs.together.site import Site
 from tests.sim.world import slow_apply

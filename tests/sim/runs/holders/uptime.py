@@ -10,8 +10,8 @@ from __future__ import annotations
 from itertools import groupby
 from typing import NamedTuple
 
-from kvstore.core.placement.hashing import ShardMap
-from kvstore.core.raft.quorum import majority
+from kvstore.placement.hashing import ShardMap
+from kvstore.raft.quorum import majority
 from kvstore.types import NodeId, ShardId, node_of
 from tests.sim.checks.pace import DRIFT_MAX
 from tests.sim.world.cluster import Process, SimCluster

@@ -34,10 +34,10 @@ from functools import partial
 from typing import Any
 
 from kvstore.base.budget import LARGE_BYTES
-from kvstore.core.raft.quorum import majority
 from kvstore.node.replication.calls import Call
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing import router
+from kvstore.raft.quorum import majority
 from kvstore.store import commands
 from kvstore.store.key_index.ops import IndexKeys
 from kvstore.store.kv.ops import SeparateValues

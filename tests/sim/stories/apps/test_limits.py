@@ -9,11 +9,11 @@ from unittest.mock import patch
 import pytest
 
 from chaos.checkers.limits import ADMITTED_SHARE
-from kvstore.core.wire import peer
 from kvstore.extensions.limits.run import Run
 from kvstore.node.replication.routing.parts import Part
 from kvstore.node.watch.source import FRESH_S
 from kvstore.types import META_SHARD, NodeId
+from kvstore.wire import peer
 from tests.sim.stages.script import N1, N2, N3, Pending, Script
 
 RATE, PERIOD_S = 20, 5

@@ -13,12 +13,12 @@ import msgspec
 import pytest
 
 from kvstore.base.config.settings import History
-from kvstore.core.wire import peer
 from kvstore.node.features import ACCESS_KEY
 from kvstore.node.meta import access
 from kvstore.store import commands
 from kvstore.store.txn.ops import ASK, DECIDE, PAUSE, Pause
 from kvstore.types import NodeId
+from kvstore.wire import peer
 from tests.sim.clients.access_clients import bearer
 from tests.sim.stages.bank import JSON, OPENING, Bank, put
 from tests.sim.stages.script import N1, N2, N3, Script

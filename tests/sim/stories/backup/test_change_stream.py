@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 from kvstore import levels
+from kvstore.backup_format import reader as reading
+from kvstore.backup_format.changes import Keys, Leases, StreamLost
 from kvstore.base.config.settings import History
 from kvstore.base.runtime.promises import Promise
-from kvstore.core.backup import reader as reading
-from kvstore.core.backup.changes import Keys, Leases, StreamLost
 from kvstore.store import journal
 from kvstore.store.format import keys
 from kvstore.store.queues.layout import SUMMARIES, Layout, Summary, decoded, name_in

@@ -9,10 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.base.config.settings import PlacementSettings
-from kvstore.core.wire import peer
 from kvstore.node.watch import Interest
 from kvstore.node.watch.source import FRESH_S
 from kvstore.types import NodeId
+from kvstore.wire import peer
 from tests.sim.stages.script import SHARD, Script
 
 

@@ -9,11 +9,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from kvstore.backup_format.changes import Leases, Position, Records, ShardPosition
 from kvstore.base.runtime.promises import Promise
-from kvstore.core.backup.changes import Leases, Position, Records, ShardPosition
-from kvstore.core.placement.hashing import ShardMap
-from kvstore.core.wire import peer
 from kvstore.node.meta.records import MetaRecords
+from kvstore.placement.hashing import ShardMap
 from kvstore.rules.access import directory, tokens
 from kvstore.store.etcd.space import PREFIX, lease_id
 from kvstore.store.leases.ops import PLACEHOLDER_MS
@@ -21,6 +20,7 @@ from kvstore.store.queues.layout import Hold, Layout, Summary
 from kvstore.store.standby import apply
 from kvstore.store.standby.ops import DRAIN_GROUPED
 from kvstore.store.standby.state import HOME_KEY
+from kvstore.wire import peer
 from tests.sim.clients.access_clients import bearer, hashes
 from tests.sim.stages.bank import JSON, OPENING, Bank, incr, put
 from tests.sim.stages.copied_standby import NAMES, all_at, copied, etcd, redis_row

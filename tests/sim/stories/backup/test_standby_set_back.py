@@ -45,7 +45,7 @@ def test_the_mirror_resumes_before_a_lost_cut() -> None:
     assert_resumes(standby)
 
 
-@patch("kvstore.core.backup.mirror.BATCH_ROWS", 8)
+@patch("kvstore.backup_format.mirror.BATCH_ROWS", 8)
 def test_a_cut_whose_staged_rows_are_lost_is_not_committed() -> None:
     standby = unreplicated()
     set_back = snapshot(standby)

@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.backup.errors import CheckFailed
 from kvstore.backup.switchover import SOURCE, TARGET, TooLate
-from kvstore.core.wire import peer
 from kvstore.store.txn.ops import ASK, DECIDE
+from kvstore.wire import peer
 from tests.sim.runs.bad_day.full_disks import leave_free
 from tests.sim.stages.bank import JSON, incr, put
 from tests.sim.stages.copied_standby import NAMES, etcd

@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.core.backup.changes import Diverged
-from kvstore.core.backup.reader import Request
+from kvstore.backup_format.changes import Diverged
+from kvstore.backup_format.reader import Request
 from tests.sim.clients.stream_clients import ChangeReader
 from tests.sim.stages.change_stream import assert_like_a_backup, followed, grant, started
 from tests.sim.stages.disk_snapshots import snapshot

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from kvstore.core.backup.changes import Records
+from kvstore.backup_format.changes import Records
 from kvstore.rules.access import directory, tokens
 from kvstore.store.etcd.space import PREFIX, lease_id
 from kvstore.store.leases.ops import PLACEHOLDER_MS

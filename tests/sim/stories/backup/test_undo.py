@@ -6,7 +6,7 @@ import json
 
 import msgspec
 
-from kvstore.core.backup.undo import RedisChange, RedisChanges
+from kvstore.backup_format.undo import RedisChange, RedisChanges
 from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.resp.port import RedisPort
 from tests.sim.stages.script import N1, N2, Script

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
-from kvstore.ports.etcd.lean.path import LeanPath
+from kvstore.ports.etcd.fast_path.path import FastPath
 from kvstore.store.etcd.space import PREFIX
 from tests.sim.stages.bank import JSON
 from tests.sim.stages.script import N1, N2, N3, Script, with_timeouts
@@ -89,7 +89,7 @@ def outcomes(trouble):
 @pytest.mark.parametrize("trouble", [locked_key, quota, bulk_load, deadlines])
 def test_both_paths_give_the_same_outcomes(trouble):
     in_batches = outcomes(trouble)
-    with patch.object(LeanPath, "is_open", False):
+    with patch.object(FastPath, "is_open", False):
         assert outcomes(trouble) == in_batches
 
 

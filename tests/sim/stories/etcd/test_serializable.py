@@ -4,15 +4,15 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from kvstore.core.raft.messages import AppendRequest
-from kvstore.core.wire.peer import IndexReply
 from kvstore.errors import TooLarge
 from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.call import EtcdCall
 from kvstore.ports.etcd.service.keys import Keys
 from kvstore.ports.etcd.service.space import LEADERLESS_S
+from kvstore.raft.messages import AppendRequest
 from kvstore.store.engine.head_cache import HeadCache
 from kvstore.store.machine import Machine
+from kvstore.wire.peer import IndexReply
 from tests.sim.stages.etcd_ports import Stage
 from tests.sim.stages.script import N1, N2
 from tests.support.etcd_calls import LocalCall

@@ -3,9 +3,9 @@ must not stop the node."""
 
 import pytest
 
-from kvstore.core.raft.messages import VoteRequest
-from kvstore.core.wire import peer
+from kvstore.raft.messages import VoteRequest
 from kvstore.types import node_of
+from kvstore.wire import peer
 from tests.sim.stages.move_story import MoveStory
 from tests.sim.stages.rebuild_story import SHARD
 

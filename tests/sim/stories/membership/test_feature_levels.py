@@ -6,10 +6,10 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.core.wire import peer
 from kvstore.levels import OLDEST
 from kvstore.node.boot.identity import DirectoryRefused
 from kvstore.node.features import LEVELS, SUPPORTED
+from kvstore.wire import peer
 from tests.sim.runs.rolling_upgrade import ReleaseWatch
 from tests.sim.stages.script import N1, N2, N3, Script
 

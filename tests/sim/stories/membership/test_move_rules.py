@@ -5,10 +5,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.core.raft.messages import Heartbeat
-from kvstore.core.wire import peer
 from kvstore.node.moves import steps
+from kvstore.raft.messages import Heartbeat
 from kvstore.types import ReplicaId, node_of
+from kvstore.wire import peer
 from tests.sim.stages.move_story import MoveStory
 from tests.sim.stages.rebuild_story import SHARD
 

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 
 from kvstore.base.config import Config
 from kvstore.base.config.settings import PlacementSettings
-from kvstore.core.placement import plan_placement
-from kvstore.core.wire.boot_messages import Proposal
 from kvstore.node.boot import agreement, founding
 from kvstore.node.telemetry.metrics import NodeMetrics
+from kvstore.placement import plan_placement
 from kvstore.server.scrape import fill_risks
 from kvstore.types import META_SHARD
+from kvstore.wire.boot_messages import Proposal
 from tests.sim.checks.at_rest import desired_nodes_of, unrest
 from tests.sim.stages.script import N1, Script
 

@@ -13,8 +13,6 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore import levels
-from kvstore.core.wal import RecoveredReplica
-from kvstore.core.wire.boot_messages import MEMBER, BootState
 from kvstore.node.boot.agreement import Boot, NodeIdTaken
 from kvstore.node.boot.first_start import StartupState
 from kvstore.node.boot.identity import DataDirectory
@@ -23,6 +21,8 @@ from kvstore.node.features import SUPPORTED
 from kvstore.node.parts.member import Member
 from kvstore.node.peers.handshake import Addresses
 from kvstore.types import NodeId
+from kvstore.wal import RecoveredReplica
+from kvstore.wire.boot_messages import MEMBER, BootState
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.support.sim_files import SimFiles
 

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from kvstore.base.config.settings import Limits, Sessions
-from kvstore.core.wire import peer
 from kvstore.types import NodeId
+from kvstore.wire import peer
 from tests.sim.planted.guards import execute_every_time
 from tests.sim.stages.script import N1, N2, N3, Pending, Script
 

@@ -10,15 +10,15 @@ import errno
 
 import pytest
 
-from kvstore.core.raft import Core, output
-from kvstore.core.wal import recovery
-from kvstore.core.wal.replay import Replay
-from kvstore.core.wal.segment import Segment
 from kvstore.errors import DiskFailed, WalPoisoned
 from kvstore.node.replication import log_writer
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.router import Router
+from kvstore.raft import Core, output
 from kvstore.types import NodeId, ShardId
+from kvstore.wal import recovery
+from kvstore.wal.replay import Replay
+from kvstore.wal.segment import Segment
 from tests.sim.planted.guards import acknowledge_before_the_sync
 from tests.sim.stages.script import N1, N2, N3, SHARD, Pending, Script, Tear
 

@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvstore.core.raft import candidate, leader
-from kvstore.core.raft.membership import Change
-from kvstore.core.raft.messages import AppendRequest, Heartbeat, Message, VoteReply, VoteRequest
 from kvstore.node.replication.heartbeats import Led, NodeHeartbeats
+from kvstore.raft import candidate, leader
+from kvstore.raft.membership import Change
+from kvstore.raft.messages import AppendRequest, Heartbeat, Message, VoteReply, VoteRequest
 from kvstore.types import LogIndex, NodeId, Term
 from tests.sim.planted.guards import promise_before_the_sync
 from tests.sim.stages.script import N1, N2, N3, Script

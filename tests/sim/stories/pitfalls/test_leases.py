@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 from kvstore.base.http.messages import Response
-from kvstore.core.wire import peer
 from kvstore.node.leases.ends import LeaseEnds
 from kvstore.store import commands
 from kvstore.store.format import keys
@@ -23,6 +22,7 @@ from kvstore.store.leases import ops as lease_commands
 from kvstore.store.ops import OPS, DeclaredOp
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import NodeId
+from kvstore.wire import peer
 from tests.sim.planted.guards import Remove
 from tests.sim.stages.script import N1, N2, N3, Script
 

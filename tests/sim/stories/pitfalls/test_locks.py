@@ -13,10 +13,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.raft.messages import AppendRequest
-from kvstore.core.wire import peer
 from kvstore.node.replication.calls import ReadAnswer, ReadCall
 from kvstore.node.replication.replica import Replica
+from kvstore.raft.messages import AppendRequest
 from kvstore.service.coordination.locks import Taking
 from kvstore.store import commands
 from kvstore.store.locks import ops as lock_commands
@@ -25,6 +24,7 @@ from kvstore.store.locks.queue import Queue
 from kvstore.store.ops import OPS
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import NodeId
+from kvstore.wire import peer
 from tests.sim.planted.guards import Remove
 from tests.sim.stages.script import N1, N2, N3, Pending, Script, unremembered
 from tests.support.packed_queries import ask_packed

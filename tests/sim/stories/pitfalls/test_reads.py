@@ -10,7 +10,12 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.raft.messages import (
+from kvstore.node.replication.calls import Call
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.leader_lease import Round
+from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.routing.router import Router
+from kvstore.raft.messages import (
     AppendReply,
     AppendRequest,
     Heartbeat,
@@ -18,13 +23,8 @@ from kvstore.core.raft.messages import (
     TimeoutNow,
     VoteRequest,
 )
-from kvstore.core.wire import peer
-from kvstore.node.replication.calls import Call
-from kvstore.node.replication.host import Host
-from kvstore.node.replication.leader_lease import Round
-from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.routing.router import Router
 from kvstore.types import NodeId
+from kvstore.wire import peer
 from tests.sim.stages.script import N1, N2, N3, SHARD, Pending, Script, with_timeouts
 
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.raft.messages import SnapshotMeta
 from kvstore.errors import DiskFailed
 from kvstore.node.disk.maintenance import Maintenance
 from kvstore.node.replication.replica import Replica
 from kvstore.node.snapshots.host import SnapshotHost
+from kvstore.raft.messages import SnapshotMeta
 from kvstore.store.machine import Machine
 from kvstore.types import LogIndex, NodeId
 from tests.sim.stages.script import N1, N2, N3, Edit, Script

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.raft.messages import AppendRequest
 from kvstore.node.leases import expiry as node_expiry
 from kvstore.node.replication.calls import ReadAnswer, ReadCall, WriteCall
 from kvstore.node.replication.downtime import Downtime
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.replica_clock import FOLLOWED_PACE
 from kvstore.node.replication.shard_clocks import ShardClocks
+from kvstore.raft.messages import AppendRequest
 from kvstore.store import deadlines, expiry
 from kvstore.store.format import keys
 from kvstore.store.kv.ops import EXPIRE_UNTIL, Expire, ExpireUntil

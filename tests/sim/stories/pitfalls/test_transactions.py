@@ -9,7 +9,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvstore.core.wire import peer
 from kvstore.errors import OutcomeUnknown
 from kvstore.node.replication.replica import Replica
 from kvstore.node.txn import coordinator
@@ -22,6 +21,7 @@ from kvstore.store.txn import ops as txn_commands
 from kvstore.store.txn.intents import Intents
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import NodeId
+from kvstore.wire import peer
 from tests.sim.stages.bank import OPENING, Bank, get, incr, put
 from tests.sim.stages.script import N1, N2, N3, Pending, unremembered
 from tests.support.shares import few

@@ -14,7 +14,6 @@ import msgspec
 import pytest
 
 from kvstore.base.config.settings import History
-from kvstore.core.raft.messages import AppendRequest
 from kvstore.errors import Compacted
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.replication.routing.router import Router
@@ -22,6 +21,7 @@ from kvstore.node.watch import positions
 from kvstore.node.watch.events import Event
 from kvstore.node.watch.feed import Feed, LogCursor
 from kvstore.node.watch.watcher import Watcher
+from kvstore.raft.messages import AppendRequest
 from kvstore.service.keys.scans import Scan
 from kvstore.service.keys.watch import Watching
 from kvstore.store.kv.queries import Changes, Revision

@@ -8,10 +8,10 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.core.wire import peer
 from kvstore.ports.redis.service.execution.executor import FULL_BYTES, Executor
 from kvstore.ports.redis.service.wire import NotRun
 from kvstore.store.slices import steps_of
+from kvstore.wire import peer
 from tests.sim.checks.pace import DRIFT_MAX
 from tests.sim.stages.redis_stages import NO_ARRAY, RedisScript, popped
 from tests.sim.stages.script import N1, N2, N3

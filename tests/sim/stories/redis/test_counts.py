@@ -5,11 +5,11 @@ import math
 import pytest
 
 from kvstore.base.runtime import turns
-from kvstore.core.wire import peer
 from kvstore.ports.redis.engine.audience import Kind
 from kvstore.ports.redis.service import census
 from kvstore.store import commands
 from kvstore.store.restore.ops import BeginRestore, EndRestore
+from kvstore.wire import peer
 from tests.sim.stages.redis_channels import Client, subscriber
 from tests.sim.stages.redis_stages import RedisScript, multi
 from tests.sim.stages.script import N1, N2, N3

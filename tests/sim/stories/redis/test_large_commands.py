@@ -7,13 +7,13 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.base.runtime.promises import sleep
-from kvstore.core.wire import peer
 from kvstore.ports.redis.service.execution import executor
 from kvstore.ports.redis.service.execution.large import MEMORY_TIMES
 from kvstore.ports.redis.service.leader import sequencer
 from kvstore.store.format import keys
 from kvstore.store.redis.space import prefix_of
 from kvstore.store.splits import copier
+from kvstore.wire import peer
 from tests.sim.stages.redis_stages import OK, RedisScript, bulk, multi
 from tests.sim.stages.script import N1, N2, N3
 from tests.sim.world.large_commands import small_parts

@@ -5,12 +5,12 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.core.wire import peer
 from kvstore.node.disk import layouts
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.server.scrape import fill_conversions
 from kvstore.store import commands
 from kvstore.store.format import keys
+from kvstore.wire import peer
 from tests.sim.stages.redis_stages import OK, RedisScript, bulk, multi
 from tests.sim.stages.script import N1, N2, N3
 

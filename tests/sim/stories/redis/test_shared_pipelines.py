@@ -4,9 +4,9 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.core.wire.peer import ForwardRedis
 from kvstore.ports.redis.service.origin.sender import Sender
 from kvstore.ports.redis.service.sweeps import RedisSweeps
+from kvstore.wire.peer import ForwardRedis
 from tests.sim.stages.redis_channels import Client
 from tests.sim.stages.redis_stages import RedisScript
 from tests.sim.stages.script import N1, N2

@@ -5,9 +5,9 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.base.runtime import turns
-from kvstore.core.wire import peer
 from kvstore.ports.redis.resp.connection import Connection
 from kvstore.store.redis.space import prefix_of
+from kvstore.wire import peer
 from tests.sim.stages.redis_channels import Client, subscriber
 from tests.sim.stages.redis_stages import RedisScript, multi
 from tests.sim.stages.script import N1, N2, N3

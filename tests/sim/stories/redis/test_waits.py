@@ -9,11 +9,11 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.core.wire import peer
 from kvstore.ports.redis.service.leader.confirmations import CONFIRM_S_MAX
 from kvstore.store import commands
 from kvstore.store.restore.ops import BeginRestore, EndRestore
 from kvstore.types import ShardId
+from kvstore.wire import peer
 from tests.sim.stages import split_stages
 from tests.sim.stages.redis_stages import NO_ARRAY, RedisScript, Step, bulk, multi, popped
 from tests.sim.stages.script import N1, N2, N3

@@ -7,12 +7,12 @@ import msgspec
 import pytest
 
 from kvstore.base.runtime.promises import Promise
-from kvstore.core.wire import peer
 from kvstore.ports.redis.service.origin import native_scans
 from kvstore.ports.redis.service.wire import NATIVE_DB
 from kvstore.store import commands
 from kvstore.store.txn.ops import PREPARE
 from kvstore.types import NodeId, ShardId
+from kvstore.wire import peer
 from tests.sim.stages import split_stages
 from tests.sim.stages.bank import JSON, incr
 from tests.sim.stages.redis_stages import NIL, OK, RedisScript, bulk, multi

@@ -7,12 +7,12 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from kvstore.core.wire import peer
 from kvstore.ports.redis.engine.table import COMMANDS
 from kvstore.ports.redis.service.leader import sequencer
 from kvstore.ports.redis.service.wire import Multi, Pipeline
 from kvstore.store.machine import Machine
 from kvstore.types import NodeId, ShardId
+from kvstore.wire import peer
 from tests.sim.stages import split_stages
 from tests.sim.stages.redis_stages import NIL, NO_ARRAY, OK, RedisScript, bulk, context_of, multi
 from tests.sim.stages.script import N1, N2, N3

@@ -8,14 +8,14 @@ import pytest
 
 from kvstore import levels
 from kvstore.base.config.settings import PlacementSettings
-from kvstore.core.raft.messages import VoteRequest
-from kvstore.core.wire import peer
-from kvstore.core.wire.rollback_messages import LogEndsRequest
 from kvstore.node.boot.identity import DirectoryRefused
 from kvstore.node.rollback import marks, vouched
 from kvstore.node.rollback.rejoining import OlderCopy
 from kvstore.node.splits.retirement import Retirement
+from kvstore.raft.messages import VoteRequest
 from kvstore.types import META_SHARD, NodeId, ReplicaId, Term, node_of
+from kvstore.wire import peer
+from kvstore.wire.rollback_messages import LogEndsRequest
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
 from tests.sim.world.cluster import DATA
 from tests.sim.world.disk_images import Image

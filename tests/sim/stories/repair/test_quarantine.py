@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.wal import Recovered, Wal
 from kvstore.types import NodeId
+from kvstore.wal import Recovered, Wal
 from tests.sim.stages.rebuild_story import N1, N2, N3, NEW, SHARD, Story, cut_logs
 
 # ---- pitfall 29

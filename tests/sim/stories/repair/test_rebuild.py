@@ -10,9 +10,9 @@ import pytest
 
 from chaos.checkers.linearizability import check
 from chaos.history import History
-from kvstore.core.wire import peer
 from kvstore.files import join
 from kvstore.types import META_SHARD, NodeId, ReplicaId
+from kvstore.wire import peer
 from tests.sim.clients.key_clients import Client
 from tests.sim.stages.rebuild_story import N1, N2, N3, NEW, OLD, SHARD, WAL, Story, cut_logs
 from tests.sim.world.cluster import DATA

@@ -11,10 +11,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.wire.scrub_messages import ScrubRequest
 from kvstore.node.scrub import reading
 from kvstore.node.scrub.repair import Repair
 from kvstore.types import NodeId
+from kvstore.wire.scrub_messages import ScrubRequest
 from tests.sim.runs.bad_day.full_disks import leave_free
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.world.bad_blocks import RIGHT, WRONG, mark_of, set_mark

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.backup import reader
+from kvstore.backup_format import reader
 from kvstore.errors import OutcomeUnknown
 from kvstore.node.disk import history_room
 from kvstore.node.telemetry.metrics import NodeMetrics

@@ -5,11 +5,11 @@ from itertools import permutations
 import pytest
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire import peer
-from kvstore.core.wire.link_messages import LaneProbe, Relayed
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.server.scrape import fill_peers
 from kvstore.types import NodeId
+from kvstore.wire import peer
+from kvstore.wire.link_messages import LaneProbe, Relayed
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script
 
 LARGE = "x" * 3000

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from kvstore import levels
 from kvstore.base.config.settings import PlacementSettings
-from kvstore.core.raft.messages import AppendRequest, Heartbeat, Message, VoteRequest
 from kvstore.node.leases import expiry
+from kvstore.raft.messages import AppendRequest, Heartbeat, Message, VoteRequest
 from kvstore.types import NodeId
 from tests.sim.stages.redis_stages import NIL, OK, RedisScript
 from tests.sim.stages.script import N1, N2, N3, Pending, Script

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from kvstore.core.wire import peer
 from kvstore.store.leases.ops import HOME_PREFIX
+from kvstore.wire import peer
 from tests.sim.clients.access_clients import bearer
 from tests.sim.stages import secured
 from tests.sim.stages.script import N1, N2, N3, Script

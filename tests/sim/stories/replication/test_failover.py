@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.raft.messages import Heartbeat, VoteRequest
-from kvstore.core.wire import peer
-from kvstore.core.wire.peer import RaftMessages
 from kvstore.node.replication.leader_lease import IN_USE_S
+from kvstore.raft.messages import Heartbeat, VoteRequest
+from kvstore.wire import peer
+from kvstore.wire.peer import RaftMessages
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
 from tests.support.shares import few
 

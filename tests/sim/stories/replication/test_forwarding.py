@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvstore.core.wire import peer
-from kvstore.core.wire.link_messages import Relayed
 from kvstore.node.replication.routing import held_reads
+from kvstore.wire import peer
+from kvstore.wire.link_messages import Relayed
 from tests.sim.stages.script import SHARD, Script
 
 VALUE = "v" * 20_000

@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 
 from kvstore.base.http.messages import Response
-from kvstore.core.wire import peer
 from kvstore.types import NodeId, ShardId
+from kvstore.wire import peer
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.support.shares import few
 

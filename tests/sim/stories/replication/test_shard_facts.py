@@ -5,10 +5,10 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.core.wire.peer import ShardReports
 from kvstore.node.replication.shard_facts import ShardFacts
 from kvstore.ports.etcd.transport.monitoring import health
 from kvstore.types import META_SHARD
+from kvstore.wire.peer import ShardReports
 from tests.sim.stages.script import SHARD, Script
 from tests.sim.states.shapes import OUTSIDER, UnevenCluster, promoted
 

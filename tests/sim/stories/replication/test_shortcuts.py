@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from kvstore.base.runtime.batching import HOLD_S, WRITES_MIN
-from kvstore.core.raft.messages import AppendReply, AppendRequest, Heartbeat, VoteRequest
-from kvstore.core.wire import peer
+from kvstore.raft.messages import AppendReply, AppendRequest, Heartbeat, VoteRequest
 from kvstore.types import NodeId
+from kvstore.wire import peer
 from tests.sim.stages.script import N1, N2, N3, Script, with_timeouts
 from tests.support.shares import few
 

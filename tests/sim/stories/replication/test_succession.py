@@ -4,8 +4,8 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.core.raft.messages import TimeoutNow
 from kvstore.node.watch.source import ChangeSource
+from kvstore.raft.messages import TimeoutNow
 from kvstore.server.process import HAND_OVER_S
 from kvstore.types import META_SHARD
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script

@@ -6,9 +6,9 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.raft.messages import AppendRequest
 from kvstore.node.replication import unapplied
 from kvstore.node.replication.succession import Succession
+from kvstore.raft.messages import AppendRequest
 from tests.sim.stages.script import N1, N2, N3, Script
 
 VALUE = "v" * 20_000

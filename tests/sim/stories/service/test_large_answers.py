@@ -9,7 +9,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvstore.core.wire import peer
 from kvstore.extensions.caches import pools
 from kvstore.node.replication.host import READS_S
 from kvstore.ports.http import ranges
@@ -17,6 +16,7 @@ from kvstore.service import answer_budget
 from kvstore.store import answer_size
 from kvstore.store.kv.queries import Get
 from kvstore.types import NodeId
+from kvstore.wire import peer
 from tests.sim.stages.script import N1, N2, N3, Script
 
 VALUE = "x" * 100_000

@@ -8,11 +8,11 @@ from unittest.mock import Mock, call, patch
 import pytest
 
 from kvstore.base.budget import ARRIVAL_S, SILENCE_S, SWEEP_S
-from kvstore.core.wire import peer
 from kvstore.errors import OutcomeUnknown, Overloaded
 from kvstore.node.flow import blocking_queue, write_queue
 from kvstore.ports.redis.resp.port import RedisPort
 from kvstore.store import commands
+from kvstore.wire import peer
 from tests.sim.stages.bank import Bank
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
 from tests.sim.world.redis_link import Link

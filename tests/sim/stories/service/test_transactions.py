@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from kvstore.core.raft.messages import AppendReply, AppendRequest
-from kvstore.core.wire import peer
+from kvstore.raft.messages import AppendReply, AppendRequest
 from kvstore.types import NodeId
+from kvstore.wire import peer
 from tests.sim.stages.bank import OPENING, Bank, get, incr, put
 from tests.sim.stages.script import N1, N2, N3, Pending
 

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.placement import auto
-from kvstore.core.placement.splits import Splits
 from kvstore.node.features import SPLITS_KEY
 from kvstore.node.meta import balancer
 from kvstore.node.meta.cluster_map import decode_splits, encode
 from kvstore.node.meta.map_updater import FILE
 from kvstore.node.txn.resolver import TxnResolver
+from kvstore.placement import auto
+from kvstore.placement.splits import Splits
 from kvstore.store import commands
 from kvstore.store.restore.ops import PinHistory
 from kvstore.store.txn.ops import Decide, Prepare

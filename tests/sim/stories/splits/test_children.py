@@ -15,19 +15,19 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.base.runtime.promises import spawn
-from kvstore.core.raft.membership import Change
-from kvstore.core.wal.batch import nonce_of, parse, starts
-from kvstore.core.wal.segment import HEADER_BYTES, number_of
-from kvstore.core.wire import peer
 from kvstore.errors import Corrupt, Overloaded
 from kvstore.files import join
 from kvstore.node.meta.cluster_map import DesiredPlacement, encode, placement_key
 from kvstore.node.splits.copy import UNFLUSHED_RECORDS_MAX, Step
 from kvstore.node.splits.driver import TURN_S_MAX, LocalSplits
+from kvstore.raft.membership import Change
 from kvstore.store import commands
 from kvstore.store.splits.copier import Copier
 from kvstore.store.splits.ops import Seal
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId
+from kvstore.wal.batch import nonce_of, parse, starts
+from kvstore.wal.segment import HEADER_BYTES, number_of
+from kvstore.wire import peer
 from tests.sim.faults.rot import WAL
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script
 from tests.sim.stages.split_stages import (

@@ -11,8 +11,8 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from kvstore.core.raft.messages import AppendRequest
 from kvstore.node.txn import resolver
+from kvstore.raft.messages import AppendRequest
 from kvstore.service.backup import full as backup
 from kvstore.store import commands
 from kvstore.store.results import OK

@@ -8,10 +8,10 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from kvstore.core.wire import peer
 from kvstore.store import commands
 from kvstore.store.txn.ops import PREPARE
 from kvstore.types import NodeId
+from kvstore.wire import peer
 from tests.sim.stages.bank import JSON, incr
 from tests.sim.stages.script import N1, N2, N3, Pending, Script
 

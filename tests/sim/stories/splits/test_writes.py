@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.raft.messages import VoteRequest
-from kvstore.core.wire import peer
+from kvstore.raft.messages import VoteRequest
 from kvstore.store.kv.queries import Get
 from kvstore.types import NodeId
+from kvstore.wire import peer
 from tests.sim.stages.script import N1, N2, N3, Pending, Script
 
 KEYS = [f"k{number}" for number in range(8)]

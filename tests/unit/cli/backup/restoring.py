@@ -9,7 +9,7 @@ import pytest
 from click.testing import Result
 
 from kvstore.backup.full.copying import Copier
-from kvstore.core.backup.manifest import Manifest
+from kvstore.backup_format.manifest import Manifest
 from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run
 

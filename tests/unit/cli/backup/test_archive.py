@@ -29,8 +29,8 @@ from kvstore.backup.errors import BackupError
 from kvstore.backup.full import folder, restoring
 from kvstore.backup.full.files import read_manifest
 from kvstore.backup.full.sources import no_progress
+from kvstore.backup_format.changes import Cut, Diverged, ShardPosition, StreamLost
 from kvstore.cli.monitoring import doctor
-from kvstore.core.backup.changes import Cut, Diverged, ShardPosition, StreamLost
 from kvstore.files import OsFile, OsFiles
 from tests.support import scripted_stream
 from tests.support.kvctl import run_kvctl

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from kvstore.backup import change_stream
 from kvstore.backup.change_stream import ChangeStream
 from kvstore.backup.full.copying import Copier
+from kvstore.backup_format import reader
+from kvstore.backup_format.changes import Cut, Position, StreamLost
+from kvstore.backup_format.pace import Pace
 from kvstore.client import Client
-from kvstore.core.backup import reader
-from kvstore.core.backup.changes import Cut, Position, StreamLost
-from kvstore.core.backup.pace import Pace
 from tests.sim.clients.stream_clients import Copy
 from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.backup.full import files, folder, sources
-from kvstore.core.backup.manifest import MANIFEST, encode
+from kvstore.backup_format.manifest import MANIFEST, encode
 from kvstore.files import OsFiles
 from tests.support.live_cluster import LiveCluster, problem
 from tests.unit.cli.conftest import Run

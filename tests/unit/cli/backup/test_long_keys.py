@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.backup.mirroring import Mirror
+from kvstore.backup_format.mirror import Feeder
 from kvstore.base.config.settings import Limits
 from kvstore.client import Client
-from kvstore.core.backup.mirror import Feeder
 from kvstore.errors import Conflict, TooLarge, Unavailable
 from tests.sim.stages.standby import keys
 from tests.support.live_cluster import LiveCluster

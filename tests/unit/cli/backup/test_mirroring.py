@@ -12,8 +12,8 @@ from kvstore.backup import mirroring
 from kvstore.backup.archive import following
 from kvstore.backup.errors import BackupError
 from kvstore.backup.mirroring import Mirror
+from kvstore.backup_format.mirror import Feeder
 from kvstore.cli.global_settings import Settings
-from kvstore.core.backup.mirror import Feeder
 from kvstore.errors import DiskFull
 from kvstore.service.diagnosis import checks
 from kvstore.service.diagnosis.samples import Metrics, NodeScrape

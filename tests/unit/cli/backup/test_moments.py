@@ -1,7 +1,7 @@
 import pytest
 
 from kvstore.backup.archive.moments import parse, spans_for, text_of
-from kvstore.core.backup.change_files import GAP_MS_MAX, Span
+from kvstore.backup_format.change_files import GAP_MS_MAX, Span
 from kvstore.errors import InvalidArgument, NotFound
 
 NOW = 1_700_000_000_123

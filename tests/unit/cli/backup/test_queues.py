@@ -10,11 +10,11 @@ from kvstore import levels
 from kvstore.backup import scratch
 from kvstore.backup.archive import replay
 from kvstore.backup.full import restoring
+from kvstore.backup_format.changes import Cut, Keys, Position, ShardPosition
 from kvstore.client import Client
-from kvstore.core.backup.changes import Cut, Keys, Position, ShardPosition
-from kvstore.core.placement.hashing import ShardMap
 from kvstore.errors import InvalidArgument
 from kvstore.node.features import LEVELS, Features
+from kvstore.placement.hashing import ShardMap
 from kvstore.store.queues.layout import Layout, hold_in
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.backup.full.sources import StreamSource, no_progress
-from kvstore.core.backup import blocks
+from kvstore.backup_format import blocks
 from kvstore.errors import Corrupt
 from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run

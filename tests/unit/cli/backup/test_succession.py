@@ -12,8 +12,8 @@ import pytest
 
 from kvstore.backup.errors import CheckFailed
 from kvstore.backup.full.restoring import Restorer
+from kvstore.backup_format.manifest import MANIFEST
 from kvstore.cli.exit_codes import CHECK_FAILED
-from kvstore.core.backup.manifest import MANIFEST
 from kvstore.store.redis.space import EVENT_SETTINGS, PREFIXES, SCRIPTS, pack_events
 from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster

@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 from kvstore.cli.keys import item_lines
 from kvstore.cli.main import cli
-from kvstore.core.raft.messages import NORMAL, Configuration, Entry
 from kvstore.files import OsFiles
+from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.store import commands
 from kvstore.store.engine.rocks import RocksEngines
 from kvstore.store.machine import Machine

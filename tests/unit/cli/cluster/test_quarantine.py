@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.core.raft.messages import Configuration, SnapshotMeta
-from kvstore.core.wal import Quarantined, ShardCreated, SnapshotInstalled, Wal, WalSettings
-from kvstore.core.wire.boot_messages import MEMBER
 from kvstore.files import OsFiles
 from kvstore.node.boot.identity import DataDirectory
+from kvstore.raft.messages import Configuration, SnapshotMeta
 from kvstore.store import Machine, MemoryEngines
 from kvstore.types import META_SHARD, Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
+from kvstore.wal import Quarantined, ShardCreated, SnapshotInstalled, Wal, WalSettings
+from kvstore.wire.boot_messages import MEMBER
 from tests.compat.peer_samples import PROPOSAL
 from tests.support.other_user import NOBODY
 from tests.unit.cli.conftest import Run

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.core.raft.messages import NORMAL, Configuration, Entry
-from kvstore.core.wal.record import Entries, ShardCreated
-from kvstore.core.wal.wal import Wal, WalSettings
 from kvstore.files import OsFiles
+from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.types import Incarnation, LogIndex, ReplicaId, ShardId, Term
+from kvstore.wal.record import Entries, ShardCreated
+from kvstore.wal.wal import Wal, WalSettings
 from tests.unit.cli.conftest import Run
 
 

@@ -11,10 +11,10 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.backup.full.files import read_manifest
+from kvstore.backup_format.manifest import encode
 from kvstore.base.config import parse_config
 from kvstore.base.config.agreement import common_settings
 from kvstore.cli.monitoring import doctor, protection
-from kvstore.core.backup.manifest import encode
 from kvstore.service.diagnosis import checks as checkup
 from kvstore.service.diagnosis.checks import FAILED, OK, WARNING, Finding
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, quantile

@@ -9,13 +9,13 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.cli.global_settings import Settings
-from kvstore.core.wire.peer import Measures
 from kvstore.ports.redis.engine.layout import key_of
 from kvstore.service.cluster import quotas
 from kvstore.service.diagnosis.disks import disk_uses
 from kvstore.store.quotas import use
 from kvstore.store.redis.space import prefix_of
 from kvstore.types import NodeId
+from kvstore.wire.peer import Measures
 from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster
 from tests.support.shares import few_rows

@@ -10,8 +10,8 @@ from kvstore.client.transport.routes import (
     Routes,
     address_of,
 )
-from kvstore.core.placement import ShardMap
 from kvstore.errors import InvalidArgument
+from kvstore.placement import ShardMap
 from tests.support.client_script import ENDPOINTS, routes_document
 
 

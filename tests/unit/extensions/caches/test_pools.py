@@ -11,16 +11,6 @@ import msgspec
 import pytest
 
 from kvstore.base.runtime.promises import spawn
-from kvstore.core.wire import peer
-from kvstore.core.wire.cache_messages import (
-    CacheCounts,
-    CachedDelete,
-    CachedGet,
-    CachedPut,
-    CacheIdentity,
-    CacheOp,
-    CacheRequest,
-)
 from kvstore.errors import NotFound, OutcomeUnknown
 from kvstore.extensions.caches import EXTENSION
 from kvstore.extensions.caches import pools as caches_module
@@ -32,6 +22,16 @@ from kvstore.service.documents.copy import DocumentCopy
 from kvstore.store import commands
 from kvstore.store.results import OK, SESSION_UNKNOWN
 from kvstore.types import NodeId
+from kvstore.wire import peer
+from kvstore.wire.cache_messages import (
+    CacheCounts,
+    CachedDelete,
+    CachedGet,
+    CachedPut,
+    CacheIdentity,
+    CacheOp,
+    CacheRequest,
+)
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, Outcome
 
 N4 = NodeId("n4")

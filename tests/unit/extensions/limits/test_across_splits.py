@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.placement import ShardMap
 from kvstore.errors import NoLeader
+from kvstore.placement import ShardMap
 from kvstore.store.counters.ops import CHARGE, Charge
 from tests.support.api_node import ApiNode
 

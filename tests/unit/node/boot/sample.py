@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.core.wire.boot_messages import Ballot, Directory, Proposal, ShardPlan
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId
+from kvstore.wire.boot_messages import Ballot, Directory, Proposal, ShardPlan
 
 TEXT = """
 cluster: demo

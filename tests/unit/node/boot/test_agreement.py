@@ -10,13 +10,13 @@ from random import Random
 
 import pytest
 
-from kvstore.core.wire.boot_messages import EMPTY, MEMBER, PROPOSED, BootState, Proposal, ShardPlan
 from kvstore.levels import OLDEST
 from kvstore.node.boot import agreement as boot_module
 from kvstore.node.boot.agreement import Boot, NodeIdTaken
 from kvstore.node.boot.identity import VERSION, DirectoryIdentity
 from kvstore.node.features import SUPPORTED
 from kvstore.types import NodeId, ReplicaId, ShardId
+from kvstore.wire.boot_messages import EMPTY, MEMBER, PROPOSED, BootState, Proposal, ShardPlan
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 SEEDS = (N1, N2, N3)

@@ -8,13 +8,13 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.base.config import Config, config_hash, parse_config
-from kvstore.core.wire.boot_messages import MEMBER
-from kvstore.core.wire.peer import NodeAddress
 from kvstore.errors import Fatal
 from kvstore.node.boot.first_start import StartupState
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.peers.handshake import Addresses
 from kvstore.types import NodeId
+from kvstore.wire.boot_messages import MEMBER
+from kvstore.wire.peer import NodeAddress
 from tests.support.fake_runtime import FakeRuntime
 from tests.support.sim_files import SimFiles
 from tests.unit.node.boot.sample import PROPOSAL, TEXT

@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.base.config import Config, agreed_facts, as_text, config_hash, parse_config
-from kvstore.core.wire.boot_messages import EMPTY, MEMBER
-from kvstore.core.wire.peer import NodeAddress
 from kvstore.node.boot.founding import in_force
 from kvstore.node.boot.identity import VERSION, DirectoryIdentity, DirectoryRefused
+from kvstore.wire.boot_messages import EMPTY, MEMBER
+from kvstore.wire.peer import NodeAddress
 from tests.unit.node.boot.sample import MEMBERS, PROPOSAL, TEXT
 
 IDENTITY = DirectoryIdentity(

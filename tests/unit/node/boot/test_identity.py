@@ -7,17 +7,6 @@ import google_crc32c
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.wire.boot_messages import (
-    EMPTY,
-    MEMBER,
-    PROPOSED,
-    REMOVED,
-    Ballot,
-    Directory,
-    Proposal,
-    ShardPlan,
-)
-from kvstore.core.wire.peer import NodeAddress
 from kvstore.errors import Corrupt, Fatal
 from kvstore.files import OsFiles
 from kvstore.node.boot.identity import (
@@ -31,6 +20,17 @@ from kvstore.node.boot.identity import (
 )
 from kvstore.node.features import SUPPORTED
 from kvstore.types import NodeId, ReplicaId, ShardId
+from kvstore.wire.boot_messages import (
+    EMPTY,
+    MEMBER,
+    PROPOSED,
+    REMOVED,
+    Ballot,
+    Directory,
+    Proposal,
+    ShardPlan,
+)
+from kvstore.wire.peer import NodeAddress
 from tests.support.sim_files import SimFiles
 
 N1, N2 = NodeId("n1"), NodeId("n2")

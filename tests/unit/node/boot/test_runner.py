@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.core.wire.boot_messages import MEMBER, BootState, ShardPlan
 from kvstore.errors import Fatal
 from kvstore.files import OsFiles
 from kvstore.node.boot.agreement import Boot, NodeIdTaken
 from kvstore.node.boot.identity import DataDirectory, DirectoryIdentity
 from kvstore.node.boot.runner import BootRunner
 from kvstore.types import NodeId, ReplicaId, ShardId
+from kvstore.wire.boot_messages import MEMBER, BootState, ShardPlan
 from tests.support.fake_runtime import FakeRuntime
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")

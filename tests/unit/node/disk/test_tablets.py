@@ -7,19 +7,19 @@ import os
 
 import pytest
 
-from kvstore.core.raft import RaftSettings
-from kvstore.core.raft.messages import NORMAL, Configuration, Entry, HardState, SnapshotMeta
-from kvstore.core.wal import Key, Recovered, RecoveredReplica, ShardCreated, SnapshotInstalled
-from kvstore.core.wire.boot_messages import ShardPlan
 from kvstore.errors import Corrupt, DiskFailed, Fatal
 from kvstore.node.boot.identity import DirectoryRefused
 from kvstore.node.disk.tablets import OpenedReplica, Tablets
+from kvstore.raft import RaftSettings
+from kvstore.raft.messages import NORMAL, Configuration, Entry, HardState, SnapshotMeta
 from kvstore.store import commands
 from kvstore.store.engine.interface import Engine
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.engine.rocks import RocksEngines
 from kvstore.store.machine import Machine
 from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
+from kvstore.wal import Key, Recovered, RecoveredReplica, ShardCreated, SnapshotInstalled
+from kvstore.wire.boot_messages import ShardPlan
 from tests.support.sim_files import SimFiles
 
 ME = NodeId("n1")

@@ -6,12 +6,12 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from kvstore.core.wire.peer import ForwardWrite
 from kvstore.node.leases.expiry import Expiry, ExpirySettings
 from kvstore.node.replication.calls import WriteCall
 from kvstore.store import commands, deadlines, expiry
 from kvstore.store.splits.ops import Seal
 from kvstore.types import LogIndex, ShardId
+from kvstore.wire.peer import ForwardWrite
 from tests.support.host_group import N1, N2, N3, HostedNode, HostGroup, value_of
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from kvstore.core.placement import ShardMap
-from kvstore.core.wire.peer import ReplicaCopy
 from kvstore.node.majority_loss.plan import UNKNOWN_MAX, Loss, LossSurvey, desired_nodes_without
+from kvstore.placement import ShardMap
 from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term, node_of
+from kvstore.wire.peer import ReplicaCopy
 
 N1, N2, N3, N4 = (NodeId(f"n{number}") for number in range(1, 5))
 SHARD = ShardId(3)

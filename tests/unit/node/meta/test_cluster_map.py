@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from kvstore.core.placement import ShardMap
-from kvstore.core.placement.splits import Splits
 from kvstore.node.features import SETTINGS_KEY
 from kvstore.node.meta.cluster_map import (
     REMOVED,
@@ -15,6 +13,8 @@ from kvstore.node.meta.cluster_map import (
     node_key,
     placement_key,
 )
+from kvstore.placement import ShardMap
+from kvstore.placement.splits import Splits
 from kvstore.types import META_SHARD, NodeId, ShardId
 
 N1, N2, N3 = (NodeId(f"n{number}") for number in (1, 2, 3))

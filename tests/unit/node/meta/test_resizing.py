@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.placement.splits import Splits
 from kvstore.errors import InvalidArgument, KvError, NodeRefused
+from kvstore.placement.splits import Splits
 from kvstore.types import META_SHARD
 from tests.sim.stages.resizing import begin, progress, result_of
 from tests.sim.stages.script import N1, N2, N3, Script

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.placement.vitals import Vitals
-from kvstore.core.wire.peer import LedShard, StatusReply
 from kvstore.node.meta.stopping import shards_at_risk
+from kvstore.placement.vitals import Vitals
+from kvstore.wire.peer import LedShard, StatusReply
 
 
 def replicas(nodes: str) -> tuple[Any, ...]:

@@ -9,12 +9,12 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore import __version__
-from kvstore.core.wire import peer
 from kvstore.levels import OLDEST
 from kvstore.node.boot.identity import VERSION, DataDirectory, DirectoryRefused
 from kvstore.node.features import SUPPORTED
 from kvstore.node.parts.member import Member
 from kvstore.types import META_SHARD, NodeId
+from kvstore.wire import peer
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.support.packed_queries import ask_packed
 

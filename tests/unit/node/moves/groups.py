@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.core.raft.messages import Configuration
+from kvstore.raft.messages import Configuration
 from kvstore.types import NodeId, ReplicaId, ShardId
 
 SHARD = ShardId(3)

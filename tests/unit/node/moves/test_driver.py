@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.core.raft.membership import Change
-from kvstore.core.raft.messages import Configuration
 from kvstore.node.moves.driver import ADDING_MAX, LEARNER_TIMEOUT_S, Moves
 from kvstore.node.replication.replica import ReplicaLimits
+from kvstore.raft.membership import Change
+from kvstore.raft.messages import Configuration
 from kvstore.types import NodeId, ReplicaId, ShardId, node_of
 from tests.support.host_group import N1, N2, N3, HostGroup
 

@@ -6,16 +6,16 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.raft.messages import Configuration
-from kvstore.core.wal import Quarantined, Recovered, RecoveredReplica, ShardCreated, ShardDestroyed
-from kvstore.core.wire import peer
-from kvstore.core.wire.boot_messages import ShardPlan
 from kvstore.errors import DiskFailed, Fatal
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.moves.hosting import Hosting
 from kvstore.node.repair.quarantine import Quarantine
+from kvstore.raft.messages import Configuration
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.types import Incarnation, NodeId, ReplicaId, ShardId
+from kvstore.wal import Quarantined, Recovered, RecoveredReplica, ShardCreated, ShardDestroyed
+from kvstore.wire import peer
+from kvstore.wire.boot_messages import ShardPlan
 from tests.support.sim_files import SimFiles
 from tests.unit.node.moves.groups import N1, N2, NEW, OLD, SHARD, THIRD, THREE
 

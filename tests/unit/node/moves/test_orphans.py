@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.core.raft.membership import Change
-from kvstore.core.wire import peer
 from kvstore.node.moves.orphans import ASK_ALL_EVERY, ASK_S, Orphans
+from kvstore.raft.membership import Change
 from kvstore.types import NodeId, ReplicaId
+from kvstore.wire import peer
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup
 
 N4 = NodeId("n4")

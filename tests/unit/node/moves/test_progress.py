@@ -1,9 +1,9 @@
 from __future__ import annotations
 
 from kvstore.base.encoding.cluster_status import Move
-from kvstore.core.wire.peer import LedShard, SnapshotFetch
 from kvstore.node.moves.progress import moves_of
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term
+from kvstore.wire.peer import LedShard, SnapshotFetch
 
 N1, N2, N3, N4, N5 = (NodeId(f"n{number}") for number in range(1, 6))
 

@@ -2,11 +2,11 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.core.raft.messages import Configuration
-from kvstore.core.wire.peer import LedShard, StatusReply
 from kvstore.errors import InvalidArgument, Unavailable
+from kvstore.raft.messages import Configuration
 from kvstore.service.cluster.control import check_lost, newest_on, pending_on
 from kvstore.types import LogIndex, NodeId, ReplicaId, Term
+from kvstore.wire.peer import LedShard, StatusReply
 from tests.unit.node.moves.groups import LEARNING, N1, NEW, OLD, SHARD, SWAPPED, THREE
 
 

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.core.raft.membership import Change, left_joint, next_configuration
-from kvstore.core.raft.messages import Configuration
 from kvstore.errors import InvalidArgument, Overloaded, Unavailable
 from kvstore.node.moves.steps import is_left_out, next_change, next_incarnation, replacement
+from kvstore.raft.membership import Change, left_joint, next_configuration
+from kvstore.raft.messages import Configuration
 from kvstore.types import Incarnation, NodeId, ReplicaId, incarnation_of, node_of
 from tests.unit.node.moves.groups import JOINT, LEARNING, NEW, OLD, SWAPPED, THIRD, THREE, group
 

@@ -7,10 +7,10 @@ from random import Random
 
 from kvstore.base.runtime.protocols import Lane
 from kvstore.base.tls.certificates import Certificate, PemFiles
-from kvstore.core.wire.peer import Hello
 from kvstore.node.peers.handshake import Addresses, Handshake
 from kvstore.node.peers.links import LinkSettings, LinkTls, PeerLinks
 from kvstore.types import NodeId
+from kvstore.wire.peer import Hello
 from tests.support.steady_clock import ignore_stalls
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")

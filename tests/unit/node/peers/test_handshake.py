@@ -5,10 +5,10 @@ from msgspec.structs import replace
 
 from kvstore import __version__
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire.peer import PROTOCOL, Hello, NodeAddress
 from kvstore.node.features import Features
 from kvstore.node.peers.handshake import Addresses, Handshake
 from kvstore.types import NodeId
+from kvstore.wire.peer import PROTOCOL, Hello, NodeAddress
 
 N1, N2, N3, N4 = NodeId("n1"), NodeId("n2"), NodeId("n3"), NodeId("n4")
 

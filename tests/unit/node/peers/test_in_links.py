@@ -1,8 +1,8 @@
 """Which accepted socket is a peer's link, and which process is the peer."""
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire.peer import PROTOCOL, Hello, NodeAddress
 from kvstore.node.peers.in_links import SOCKETS_PER_LANE_MAX, InLink, InLinks
+from kvstore.wire.peer import PROTOCOL, Hello, NodeAddress
 
 
 def hello(epoch, lane=Lane.CONTROL):

@@ -10,10 +10,10 @@ import pytest
 import uvloop
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire.peer import AddressBook, Hello, Refusal, decode, encode
 from kvstore.node.peers import links
 from kvstore.node.peers.links import PATH, STRANGERS_MAX, LinkSettings
 from kvstore.types import NodeId
+from kvstore.wire.peer import AddressBook, Hello, Refusal, decode, encode
 from tests.support.http_socket import until
 from tests.unit.node.peers.linked_nodes import N1, N2, N3, QUICK, Node, running
 

@@ -5,13 +5,13 @@ from contextlib import closing
 import msgpack
 import pytest
 
-from kvstore.core.placement import ShardMap
-from kvstore.core.raft.messages import NORMAL, Configuration, Entry
 from kvstore.files import OsFiles
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.repair.aside import ENTRIES, Aside
 from kvstore.node.repair.quarantine import QuarantinedReplica
 from kvstore.node.repair.writing import TabletWriter
+from kvstore.placement import ShardMap
+from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.store import commands
 from kvstore.store.engine.rocks import RocksEngines
 from kvstore.store.machine import Machine

@@ -11,8 +11,16 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.raft.messages import NORMAL, Configuration, Entry, SnapshotMeta
-from kvstore.core.wal import (
+from kvstore.errors import Corrupt, DiskFailed
+from kvstore.node.boot.identity import DataDirectory, DirectoryRefused
+from kvstore.node.disk.tablets import Tablets
+from kvstore.node.repair import offline
+from kvstore.raft.messages import NORMAL, Configuration, Entry, SnapshotMeta
+from kvstore.store import commands
+from kvstore.store.engine.memory import MemoryEngines
+from kvstore.store.machine import Machine
+from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
+from kvstore.wal import (
     Entries,
     HardStateRecord,
     Quarantined,
@@ -22,14 +30,6 @@ from kvstore.core.wal import (
     Wal,
     WalSettings,
 )
-from kvstore.errors import Corrupt, DiskFailed
-from kvstore.node.boot.identity import DataDirectory, DirectoryRefused
-from kvstore.node.disk.tablets import Tablets
-from kvstore.node.repair import offline
-from kvstore.store import commands
-from kvstore.store.engine.memory import MemoryEngines
-from kvstore.store.machine import Machine
-from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script
 from tests.support.sim_files import SimFiles
 

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.core.placement import ShardMap
-from kvstore.core.raft.messages import NORMAL, Configuration, Entry
 from kvstore.files import OsFiles
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.repair.writing import LogTail, TabletWriter
+from kvstore.placement import ShardMap
+from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.store import commands
 from kvstore.store.engine.rocks import RocksEngines
 from kvstore.store.format import keys

@@ -3,8 +3,8 @@
 import pytest
 
 from kvstore.base.runtime.batching import WRITES_MIN
-from kvstore.core.wire import peer
 from kvstore.store import commands
+from kvstore.wire import peer
 from tests.support.host_group import N1, N2, HostGroup, result_of
 
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from kvstore.core.raft.messages import Heartbeat
-from kvstore.core.wire import peer
 from kvstore.node.replication.commit_notices import NOTICE_S
+from kvstore.raft.messages import Heartbeat
 from kvstore.store import commands
+from kvstore.wire import peer
 from tests.support.host_group import N1, N2, SHARD, HostGroup, value_of
 
 

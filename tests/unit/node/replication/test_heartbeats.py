@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvstore.core.wire.peer import NodeHeartbeat, NodeHeartbeatReply
 from kvstore.store import commands
 from kvstore.types import ReplicaId, ShardId, Term
+from kvstore.wire.peer import NodeHeartbeat, NodeHeartbeatReply
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, result_of, value_of
 
 QUIET_S = 1.0

@@ -10,18 +10,18 @@ import msgpack
 import pytest
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.raft import Core
-from kvstore.core.raft.messages import AppendReply, AppendRequest, Entry, Heartbeat, Message, VoteReply
-from kvstore.core.wal import Entries, HardStateRecord
-from kvstore.core.wire import peer
 from kvstore.errors import Corrupt, DiskFull, Fatal, NoLeader, OutcomeUnknown, Unsupported, WalPoisoned
 from kvstore.node.replication import frames
 from kvstore.node.replication.host import HostSettings
 from kvstore.node.replication.replica import Replica, ReplicaLimits
+from kvstore.raft import Core
+from kvstore.raft.messages import AppendReply, AppendRequest, Entry, Heartbeat, Message, VoteReply
 from kvstore.store import commands
 from kvstore.store.kv.queries import Get
 from kvstore.store.machine import Machine
 from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
+from kvstore.wal import Entries, HardStateRecord
+from kvstore.wire import peer
 from tests.support.host_group import N1, N2, N3, SHARD, HostedNode, HostGroup, result_of
 
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.raft.progress import Progress
 from kvstore.node.replication.leader_lease import IN_USE_S, LeaderLease
+from kvstore.raft.progress import Progress
 from kvstore.types import NodeId, ReplicaId
 
 LEASE_S = 0.7

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.raft.messages import NORMAL, Entry
-from kvstore.core.wal import Entries, HardStateRecord, Record
 from kvstore.errors import DiskFull, WalPoisoned
 from kvstore.node.replication.log_writer import DISK_FULL_RETRY_S, INLINE_BYTES_MAX, LogWriter, SyncWaiter
+from kvstore.raft.messages import NORMAL, Entry
 from kvstore.types import Incarnation, LogIndex, ReplicaId, ShardId, Term
+from kvstore.wal import Entries, HardStateRecord, Record
 from tests.support.fake_runtime import FakeRuntime
 
 

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.wire import peer
 from kvstore.errors import NotReady, Overloaded, ReadTimeout, Unavailable
 from kvstore.node.replication.calls import Call, ReadCall
 from kvstore.node.replication.read_waiters import ReadWaiters
@@ -22,6 +21,7 @@ from kvstore.store.locks.ops import Enter
 from kvstore.store.restore.ops import BeginRestore
 from kvstore.store.txn.ops import Txn
 from kvstore.types import NodeId, ShardId
+from kvstore.wire import peer
 from tests.sim.world.slices import single_steps
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, Outcome, value_of
 from tests.support.packed_queries import query_of

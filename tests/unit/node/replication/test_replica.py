@@ -9,8 +9,6 @@ import msgpack
 import msgspec
 import pytest
 
-from kvstore.core.raft import Core, ProposalDropped
-from kvstore.core.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, Ready, SnapshotMeta
 from kvstore.errors import (
     Conflict,
     Corrupt,
@@ -25,6 +23,8 @@ from kvstore.errors import (
 )
 from kvstore.node.replication.calls import Call, ReadCall, Stage, WriteCall
 from kvstore.node.replication.replica import Replica, ReplicaLimits
+from kvstore.raft import Core, ProposalDropped
+from kvstore.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, Ready, SnapshotMeta
 from kvstore.store import commands
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.kv.queries import Get

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.core.raft.messages import VoteReply
-from kvstore.core.wal import ClockRecord
-from kvstore.core.wire.peer import NodeHeartbeat, RaftMessages
 from kvstore.node.replication.replica_clock import FOLLOWED_PACE
 from kvstore.node.replication.shard_clocks import HEARD_FOR_S, LOG_EVERY_S, SEND_ALL_EVERY, SERVED
+from kvstore.raft.messages import VoteReply
 from kvstore.store import commands
 from kvstore.types import ShardId, Term
+from kvstore.wal import ClockRecord
+from kvstore.wire.peer import NodeHeartbeat, RaftMessages
 from tests.support.host_group import N1, N2, N3, SHARD, HostedNode, HostGroup
 
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from kvstore.base.runtime.promises import Promise
-from kvstore.core.wire.peer import StatusReply
 from kvstore.node.replication.status import ASK_S, Status
 from kvstore.store import commands
 from kvstore.types import NodeId, ReplicaId
+from kvstore.wire.peer import StatusReply
 from tests.support.host_group import N1, N2, N3, SHARD, HostedNode, HostGroup, ignore
 
 

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.raft.messages import Configuration, SnapshotMeta, SnapshotOffer
-from kvstore.core.wire import peer
-from kvstore.core.wire.snapshot_messages import SnapshotChunk, SnapshotManifestRequest
 from kvstore.errors import DiskFailed, DiskFull, Fatal
 from kvstore.node.snapshots.host import SnapshotHost
+from kvstore.raft.messages import Configuration, SnapshotMeta, SnapshotOffer
 from kvstore.store.machine import Machine
 from kvstore.types import LogIndex, NodeId, ReplicaId, Term
+from kvstore.wire import peer
+from kvstore.wire.snapshot_messages import SnapshotChunk, SnapshotManifestRequest
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script
 from tests.support.shares import few
 

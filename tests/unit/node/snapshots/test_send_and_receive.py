@@ -11,9 +11,14 @@ import pytest
 
 from kvstore.base.runtime.promises import gather
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.raft.messages import Configuration, SnapshotMeta
-from kvstore.core.wire.peer import PeerMessage, decode, encode
-from kvstore.core.wire.snapshot_messages import (
+from kvstore.files import OsFiles
+from kvstore.node.snapshots.receiver import SnapshotReceiver
+from kvstore.node.snapshots.sender import SnapshotSender
+from kvstore.node.snapshots.transfer import SnapshotSettings, Throttle
+from kvstore.raft.messages import Configuration, SnapshotMeta
+from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term
+from kvstore.wire.peer import PeerMessage, decode, encode
+from kvstore.wire.snapshot_messages import (
     SnapshotChunk,
     SnapshotChunkRequest,
     SnapshotFile,
@@ -21,11 +26,6 @@ from kvstore.core.wire.snapshot_messages import (
     SnapshotManifest,
     SnapshotManifestRequest,
 )
-from kvstore.files import OsFiles
-from kvstore.node.snapshots.receiver import SnapshotReceiver
-from kvstore.node.snapshots.sender import SnapshotSender
-from kvstore.node.snapshots.transfer import SnapshotSettings, Throttle
-from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term
 from tests.support.fake_runtime import FakeRuntime
 
 LEADER, OTHER, FOLLOWER = NodeId("n1"), NodeId("n2"), NodeId("n3")

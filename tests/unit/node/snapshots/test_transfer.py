@@ -1,7 +1,5 @@
 import pytest
 
-from kvstore.core.raft.messages import Configuration, SnapshotMeta
-from kvstore.core.wire.snapshot_messages import SnapshotFile, SnapshotManifest
 from kvstore.node.snapshots.transfer import (
     REST_S_MAX,
     Throttle,
@@ -11,7 +9,9 @@ from kvstore.node.snapshots.transfer import (
     manifest_problem,
     total_bytes,
 )
+from kvstore.raft.messages import Configuration, SnapshotMeta
 from kvstore.types import LogIndex, ShardId, Term
+from kvstore.wire.snapshot_messages import SnapshotFile, SnapshotManifest
 
 META = SnapshotMeta(LogIndex(5), Term(1), Configuration())
 

@@ -1,5 +1,5 @@
-from kvstore.core.placement import ShardMap
 from kvstore.node.splits.routes import with_children
+from kvstore.placement import ShardMap
 from kvstore.types import META_SHARD
 
 A, B = ("n1", "n2"), ("n2", "n3")

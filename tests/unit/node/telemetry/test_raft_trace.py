@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.raft import NO_SNAPSHOT, Core, Restored
-from kvstore.core.raft.messages import NORMAL, AppendRequest, Configuration, Entry, HardState
 from kvstore.node.telemetry.raft_trace import Observe, Trace, open_trace
+from kvstore.raft import NO_SNAPSHOT, Core, Restored
+from kvstore.raft.messages import NORMAL, AppendRequest, Configuration, Entry, HardState
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term
 from tests.support.raft_group import QUICK
 

@@ -6,7 +6,6 @@ from random import Random
 
 import pytest
 
-from kvstore.core.wire import peer
 from kvstore.node.watch import Interest
 from kvstore.node.watch.positions import Start, behind, unseal
 from kvstore.node.watch.watcher import Watcher
@@ -14,6 +13,7 @@ from kvstore.ports.http.watch_lines import STYLES
 from kvstore.store import StoreLimits, commands
 from kvstore.store.kv import changes
 from kvstore.types import NodeId
+from kvstore.wire import peer
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup
 from tests.support.packed_queries import ask_packed
 from tests.unit.node.watch.watching import EVERYTHING, Reader, Watching, put, put_all

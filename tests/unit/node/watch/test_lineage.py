@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.core.placement import ShardMap
 from kvstore.errors import Compacted
 from kvstore.node.watch.lineage import UnknownShards, collapse, inherit, spread
+from kvstore.placement import ShardMap
 
 KEYS = [b"%d" % number for number in range(100)]
 

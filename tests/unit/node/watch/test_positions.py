@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.base.encoding import api
-from kvstore.core.placement import ShardMap
 from kvstore.errors import Compacted, InvalidArgument
 from kvstore.node.watch.positions import before, behind, locate, revision_of, seal_all, seal_some, unseal
+from kvstore.placement import ShardMap
 from kvstore.types import ShardId
 
 MAP = ShardMap(4)

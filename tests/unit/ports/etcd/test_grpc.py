@@ -731,7 +731,7 @@ def test_a_range_beyond_the_limit_is_sent_at_one_revision_as_fast_as_it_is_read(
     revision = node.call("DeleteRange", key=b"k", range_end=b"l").header.revision - 1
     while "grpc-status" not in peer.fields[1]:
         assert 0 < peer.held.total < 200_000
-        assert not node.etcd.service.keys.line.running
+        assert not node.etcd.service.keys.large_reads.running
         peer.send(credit(1, 50_000))
     whole = pb.RangeResponse()
     for each in peer.messages(1, METHODS[method].response):
@@ -748,7 +748,7 @@ def test_a_long_answer_is_read_no_further_once_its_client_has_left(monkeypatch, 
     peer.send(unary(1, method, request))
     node.router.calls.clear()
     peer.send(reset(1))
-    assert (node.router.calls, peer.held.total, node.etcd.service.keys.line.running) == ([], 0, {})
+    assert (node.router.calls, peer.held.total, node.etcd.service.keys.large_reads.running) == ([], 0, {})
 
 
 @pytest.mark.parametrize(
@@ -767,7 +767,7 @@ def test_a_long_answer_fails_if_it_is_compacted_or_its_node_stops(monkeypatch, m
         node.router.write_then(node.etcd.service.space.shard, command, False, 99, lambda *_: None)
     peer.send(credit(1, 5_000_000))
     assert (peer.fields[1]["grpc-status"], peer.held.total) == (code, 0)
-    assert not node.etcd.service.keys.line.running
+    assert not node.etcd.service.keys.large_reads.running
 
 
 def test_an_answer_that_fits_into_no_message_is_refused_by_name(monkeypatch):

@@ -142,7 +142,7 @@ def test_the_reads_of_clients_that_have_left_end_whether_they_run_or_wait(small_
         call.call.abandon(1)
     node.runtime.run(1)
     assert (len(node.router.calls), node.runtime._timers) == (30, [])
-    assert (node.etcd.service.keys.line.running, node.api.service.backend.answers.held_bytes) == (
+    assert (node.etcd.service.keys.large_reads.running, node.api.service.backend.answers.held_bytes) == (
         {},
         0,
     )

@@ -10,8 +10,8 @@ from typing import Any
 import msgpack
 import pytest
 
+from kvstore.backup_format.undo import CHANGES_MAX
 from kvstore.base.config import Limits
-from kvstore.core.backup.undo import CHANGES_MAX
 from kvstore.extensions.limits.policies import OWN_LIMITS_MAX
 from kvstore.extensions.limits.requests import OneCheck, OwnLimit
 from tests.support.api_node import ApiNode

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.base.http.messages import Request
-from kvstore.core.placement import token_of
 from kvstore.node.health import Check
+from kvstore.placement import token_of
 from tests.support.api_node import ApiNode
 from tests.support.http_socket import Wire, get, put, status_of
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvstore.base.encoding import api
-from kvstore.core.placement import ShardMap
 from kvstore.errors import NoLeader
+from kvstore.placement import ShardMap
 from tests.support.api_node import ApiNode, Reply
 from tests.support.shares import few
 from tests.unit.ports.http.lease_calls import grant, keep

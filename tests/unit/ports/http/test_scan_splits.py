@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 
 from kvstore.base.encoding import api
-from kvstore.core.placement import ShardMap
+from kvstore.placement import ShardMap
 from kvstore.service.keys import ranges, scans
 from kvstore.store import commands
 from tests.support.api_node import ApiNode

@@ -8,11 +8,11 @@ from random import Random
 import pytest
 
 from kvstore.base.encoding import api
-from kvstore.core.placement import ShardMap
 from kvstore.errors import NoLeader
 from kvstore.node.watch import hub, positions
 from kvstore.node.watch.hub import PROGRESS_S
 from kvstore.node.watch.source import FRESH_S
+from kvstore.placement import ShardMap
 from kvstore.store import StoreLimits
 from tests.support.api_node import ApiNode
 from tests.support.shares import few

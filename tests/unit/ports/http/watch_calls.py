@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvstore.core.placement import ShardMap
+from kvstore.placement import ShardMap
 from tests.support.api_node import ApiNode, Reply
 
 

@@ -4,9 +4,9 @@ from random import Random
 
 import pytest
 
-from kvstore.core.wire.peer import SubscribersRequest
 from kvstore.ports.redis.engine.audience import Counts, Kind
 from kvstore.ports.redis.service import census
+from kvstore.wire.peer import SubscribersRequest
 
 
 @pytest.mark.parametrize("seed", range(4))

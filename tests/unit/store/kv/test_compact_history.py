@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from kvstore.core.backup.pace import Pace
+from kvstore.backup_format.pace import Pace
 from kvstore.store import MemoryEngines, StoreLimits, commands
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdOpen, EtcdTxn

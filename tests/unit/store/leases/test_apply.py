@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.core.raft.messages import NORMAL, Configuration, Entry
 from kvstore.errors import InvalidArgument
+from kvstore.raft.messages import NORMAL, Configuration, Entry
 from kvstore.store import Engines, commands
 from kvstore.store.kv import attachments
 from kvstore.store.kv.attachments import AHEAD_MS_MAX, ATTACHED

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.core.raft.messages import NORMAL, Entry
+from kvstore.raft.messages import NORMAL, Entry
 from kvstore.store import Machine, MemoryEngines, commands
 from kvstore.store.quotas import use
 from kvstore.store.quotas.use import Use

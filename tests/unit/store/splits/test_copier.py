@@ -7,8 +7,8 @@ from unittest.mock import patch
 import google_crc32c
 import pytest
 
-from kvstore.core.raft.messages import SnapshotMeta
 from kvstore.errors import DiskFailed, DiskFull
+from kvstore.raft.messages import SnapshotMeta
 from kvstore.rules.limits.counters import reserved_bytes
 from kvstore.store import MemoryEngines, commands, deadlines
 from kvstore.store.format import keys

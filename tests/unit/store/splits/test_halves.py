@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.core.placement.hashing import ShardMap
 from kvstore.errors import Fatal
+from kvstore.placement.hashing import ShardMap
 from kvstore.store import StoreLimits, commands, deadlines
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.format import keys

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import msgpack
 
-from kvstore.core.backup.undo import STAGE, RedisChange
+from kvstore.backup_format.undo import STAGE, RedisChange
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.database import Collection, Database
 from kvstore.ports.redis.engine.layout import Kind

@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.base.runtime.promises import spawn
-from kvstore.core.placement import ShardMap
 from kvstore.errors import NoLeader, ShardSealed
 from kvstore.node.replication.calls import in_doubt
 from kvstore.node.replication.routing.parts import Part, ask_by_key, ask_shards, grouped, numbered
+from kvstore.placement import ShardMap
 from tests.support.api_node import InstantRouter
 
 KEYS = [b"k%d" % number for number in range(40)]

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.wire import peer
 from kvstore.store import commands
 from kvstore.types import ReplicaId
+from kvstore.wire import peer
 from tests.support.host_group import N1, N2, N3, HostGroup, value_of
 
 

@@ -8,8 +8,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvstore.core.raft import Core
-from kvstore.core.wire import peer
 from kvstore.errors import (
     DiskFull,
     InvalidArgument,
@@ -26,12 +24,14 @@ from kvstore.node.replication.routing import forwarding
 from kvstore.node.replication.routing.read_indexes import RETRY_S
 from kvstore.node.replication.routing.router import Router
 from kvstore.phrases import WRONG
+from kvstore.raft import Core
 from kvstore.rules.limits.limit import Algorithm, Limit
 from kvstore.store import commands
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.counters import ops as counter_commands
 from kvstore.store.kv.queries import Get, Wait
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId
+from kvstore.wire import peer
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, Outcome, result_of, value_of
 from tests.support.packed_queries import ask_packed
 
