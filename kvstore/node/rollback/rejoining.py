@@ -183,7 +183,7 @@ class Rejoining:
     def _on_reply(self, node: NodeId, reply: messages.LogEndsReply) -> None:
         if reply.id != self._id:
             return
-        if self._proves_older(node, reply.yours, is_noted=self._host.me in reply.gone):
+        if self._stop_if_older(node, reply.yours, is_noted=self._host.me in reply.gone):
             return
         if self._marks.vouches(node, reply.yours):
             self._add_voucher(node)
@@ -197,10 +197,10 @@ class Rejoining:
     def _on_marks(self, node: NodeId, marks: messages.Marks) -> None:
         if marks.mine is not None:
             self._marks.hear(node, marks.mine)
-        self._proves_older(node, marks.yours, is_noted=False)
+        self._stop_if_older(node, marks.yours, is_noted=False)
 
-    def _proves_older(self, node: NodeId, heard: Mark, *, is_noted: bool) -> bool:
-        """Whether the peer has heard more of this node than the directory holds. The node then stops.
+    def _stop_if_older(self, node: NodeId, heard: Mark, *, is_noted: bool) -> bool:
+        """Stop the node, and return True, if the peer has heard more of it than the directory holds.
 
         A process that was frozen while its copy served must do so before it reads on. A waiting node goes on
         asking for a moment, so that the peer learns not to await it. `is_noted` says that it has."""

@@ -53,8 +53,19 @@ class Rollbacks:
         self._step(self._run(self._world.now + self._scenario.fault_s))
 
     def finish(self) -> None:
-        if not self._world.run_while(lambda: self.is_busy, END_S, LOOK_S):
+        self._world.run_while(lambda: self.is_busy, END_S, LOOK_S)
+        if copying_s := self._copying_s():
+            self._world.run_while(lambda: self.is_busy, copying_s + UNREST_S, LOOK_S)
+        if self.is_busy:
             self._scenario.failures.append("the cluster does not get over a rollback")
+
+    def _copying_s(self) -> float:
+        """How long one sender needs for the rest of the snapshots that are being fetched. Some seeds limit it
+        to 100 kB/s. This time is granted once, so a fetch that keeps beginning anew still fails."""
+        nodes = [process.node for process in self._cluster.processes.values()]
+        fetches = (each for node in nodes for each in node.replicas.snapshots.receiver.under_way())
+        left_bytes = sum(each.total_bytes - each.copied_bytes for each in fetches)
+        return left_bytes / self._cluster.config.snapshot.bytes_per_s
 
     def _step(self, steps: Steps) -> None:
         if (wait_s := next(steps, None)) is not None:
