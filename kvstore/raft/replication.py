@@ -122,6 +122,8 @@ def _replicate(core: Core, peer: Progress) -> bool:
             return True
         if entries:
             peer.sent(last_sent, bytes_count, core.ticks)
+        if last_sent == log.last_index:
+            return True
 
 
 # --- snapshots

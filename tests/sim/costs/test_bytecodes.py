@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.pages import ROOT
 
-BYTECODES_MAX = 21_100
+BYTECODES_MAX = 20_300
 
 
 @pytest.mark.slow
