@@ -83,8 +83,9 @@ class Fetch:
         self.is_gone = False
         """The sender has dropped the snapshot, so the fetch waits for the next offer."""
         self.is_urgent = False
-        """An earlier fetch was too slow for the shard's write rate, so this one does not slow down for
-        clients."""
+        """This fetch does not slow down for clients: the shard has lost a voter, or an earlier fetch was too
+        slow for its write rate."""
+        self.is_for_learner = False
         self.is_finishing = False
         self.is_over = False
         self.round = 0
@@ -179,7 +180,16 @@ class SnapshotReceiver:
 
     # ---- called by SnapshotHost ------------------------------------------------------------------
 
-    def fetch(self, shard: ShardId, source: NodeId, meta: SnapshotMeta, directory: str) -> None:
+    def fetch(
+        self,
+        shard: ShardId,
+        source: NodeId,
+        meta: SnapshotMeta,
+        directory: str,
+        *,
+        is_urgent: bool = False,
+        is_for_learner: bool = False,
+    ) -> None:
         """Fetch the snapshot `meta` from `source` into `directory`, a full path that was never used.
 
         Call this for every offer. A repeated offer has no effect, except to resume a fetch whose snapshot the
@@ -200,7 +210,8 @@ class SnapshotReceiver:
         elif not current.is_gone:
             return
         fetch = self._fetches[shard]
-        fetch.is_gone = False
+        fetch.is_gone, fetch.is_for_learner = False, is_for_learner
+        fetch.is_urgent |= is_urgent
         self._ask_manifest(fetch)
         self._schedule_sweep()
 
@@ -343,7 +354,7 @@ class SnapshotReceiver:
         self._run(fetch, lambda: _write(self._files, path, offset, content), written)
 
     def _pump(self) -> None:
-        """Request as many chunks as the rate limit allows, each for the fetch that has waited longest."""
+        """Request as many chunks as the rate limit allows."""
         now = self._runtime.now()
         requests: dict[NodeId, list[peer.PeerMessage]] = {}
         while (fetch := self._next_fetch()) is not None:
@@ -363,6 +374,8 @@ class SnapshotReceiver:
             self._send(node, batch)
 
     def _next_fetch(self) -> Fetch | None:
+        """The fetch that has waited longest. Of the learners, only the one with the least left to fetch takes
+        turns. It is then verified and compared while the next one's files travel."""
         able = [
             fetch
             for fetch in self._fetches.values()
@@ -371,7 +384,9 @@ class SnapshotReceiver:
             and fetch.missing
             and fetch.on_the_way < self._flows[fetch.source].window_chunks
         ]
-        return min(able, key=lambda fetch: fetch.turn, default=None)
+        learning = sorted((each for each in able if each.is_for_learner), key=lambda each: len(each.missing))
+        voting = [each for each in able if not each.is_for_learner]
+        return min(voting + learning[:1], key=lambda each: each.turn, default=None)
 
     def _pump_later(self, delay_s: float) -> None:
         if self._pump_timer is None:

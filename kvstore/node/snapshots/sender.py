@@ -60,7 +60,8 @@ class Checkpoint:
     waiting_for_manifest: set[NodeId] = field(default_factory=set)
     is_dropped: bool = False
     is_urgent: bool = False
-    """The previous checkpoint was fetched too slowly, so this transfer does not slow down for clients."""
+    """This transfer does not slow down for clients: the shard has lost a voter, or its previous checkpoint
+    was fetched too slowly."""
 
 
 class SnapshotSender:
@@ -97,7 +98,7 @@ class SnapshotSender:
         """Whether an `offer` for a further shard would be accepted."""
         return len(self._checkpoints) < self._settings.kept_max or self._idlest() is not None
 
-    def offer(self, shard: ShardId, meta: SnapshotMeta, directory: str) -> bool:
+    def offer(self, shard: ShardId, meta: SnapshotMeta, directory: str, *, is_urgent: bool = False) -> bool:
         """Take ownership of a checkpoint. If too many are in use, remove its directory and return False."""
         is_replacement = shard in self._checkpoints
         if is_replacement:
@@ -109,7 +110,7 @@ class SnapshotSender:
                 return False
             self.drop(idle.shard)
         offer = Checkpoint(shard, meta, directory, self._runtime.rng.randbytes(16), self._runtime.now())
-        offer.is_urgent = is_replacement
+        offer.is_urgent = is_urgent or is_replacement
         self._checkpoints[shard] = offer
         detach(self._make_manifest(offer))
         self._schedule_sweep()

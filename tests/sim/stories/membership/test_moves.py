@@ -12,6 +12,7 @@ import pytest
 from chaos.checkers.linearizability import check
 from chaos.history import History
 from kvstore.node.meta.cluster_map import DesiredPlacement
+from kvstore.node.snapshots.transfer import Throttle
 from kvstore.types import META_SHARD, NodeId, node_of
 from tests.sim.clients.key_clients import Client
 from tests.sim.stages.move_story import MoveStory
@@ -41,6 +42,20 @@ def test_a_replica_moves_to_another_node(is_cut: bool, does_lead: bool) -> None:
     assert story.process(story.target).node.replicas.snapshots.installed == int(is_cut)
     for node in story.cluster.config.node_ids():
         assert story.reply(node, "GET", "/v1/kv/key-20").body == b"needle-20"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_copy_slows_down_for_clients_unless_it_replaces_a_lost_voter(story, is_lost, monkeypatch):
+    rests = []
+    monkeypatch.setattr(Throttle, "rest_s", lambda *_: rests.append(0.0) or 0.0)
+    cut_logs(story)
+    if is_lost:
+        story.stop(story.victim)
+    story.set_placement(story.goal)
+    story.until(story.has_swapped)
+    assert story.process(story.target).node.replicas.snapshots.installed == 1
+    assert bool(rests) != is_lost
 
 
 def test_an_only_replica_moves() -> None:

@@ -17,23 +17,27 @@ N4, N5 = NodeId("n4"), NodeId("n5")
 class Moving:
     """Shards on n1 to n3, led by n1. n4 and n5 have empty replicas that are not members yet."""
 
-    def __init__(self, shards: int = 1, *, is_hosted: bool = True) -> None:
+    def __init__(self, shards: int = 1, *, is_hosted: bool = True, why_not: str = "") -> None:
+        """`why_not` holds up each promotion."""
         self.group = HostGroup(5, shards, holders=3)
         self.desired: tuple[NodeId, ...] | None = None
         for node in self.group.nodes.values():
             Moves(
-                node.host, lambda shard: self.desired, lambda node=node: node.host.peers, lambda *_: ""
+                node.host,
+                lambda shard: self.desired,
+                lambda node=node: node.host.peers,
+                lambda _replica, change, _desired: why_not if change.voters else "",
             ).start()
         for name in (N4, N5) if is_hosted else ():
             for shard in range(shards):
                 self.group[name].add_replica(shard, Configuration(), ReplicaLimits())
         self.group.lead(N1, *range(shards))
 
-    def let_in(self, *names: NodeId) -> None:
+    def let_in(self, *names: NodeId, shard: int = 0) -> None:
         leader = self.group[N1]
         learners = tuple(ReplicaId(f"{name}/1") for name in names)
-        leader.replica().core.propose_configuration(Change(learners=learners))
-        leader.host.mark_dirty(leader.replica())
+        leader.replica(shard).core.propose_configuration(Change(learners=learners))
+        leader.host.mark_dirty(leader.replica(shard))
 
     def configuration(self, shard: int = 0) -> Configuration:
         leader = self.group.leader(shard)
@@ -83,6 +87,14 @@ def test_a_node_that_is_away_is_waited_for() -> None:
     moving.group[N4].stop()
     moving.group.run(LEARNER_TIMEOUT_S + 5)
     assert moving.configuration().learners == ("n4/1",)
+
+
+def test_a_learner_that_is_being_compared_does_not_hold_up_the_next_shard():
+    moving = Moving(shards=4, why_not="the voters are being scrubbed")
+    for shard in range(ADDING_MAX):
+        moving.let_in(N4, shard=shard)
+    moving.desired = (N1, N2, N4)
+    moving.group.run_until(lambda: all(moving.configuration(shard).learners for shard in range(4)), 10.0)
 
 
 @pytest.mark.slow

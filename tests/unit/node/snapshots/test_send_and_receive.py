@@ -538,6 +538,20 @@ def test_two_fetches_share_the_pace_and_both_arrive(tmp_path: Path) -> None:
     assert {shard for shard, _, _ in transfer.completed} == {1, 2}
 
 
+@pytest.mark.parametrize(("voters", "order"), [((), [3, 2, 1]), ((1,), [3, 1, 2])])
+def test_learners_fetch_one_after_another_and_hold_up_no_voter(tmp_path, voters, order):
+    settings = SnapshotSettings(chunk_bytes=1000, window_chunks=4, bytes_per_s=20_000)
+    transfer = Transfer(tmp_path, settings)
+    for shard, size in {1: 40_000, 2: 35_000, 3: 20_000}.items():
+        transfer.sender.offer(shard, meta_at(9), transfer.checkpoint(str(shard), contents_of(shard, size)))
+        target = str(tmp_path / "tablets" / str(shard))
+        transfer.receiver.fetch(shard, LEADER, meta_at(9), target, is_for_learner=shard not in voters)
+    transfer.runtime.run(2.5)
+    assert len(transfer.completed) == 1, "with equal shares, the first would take 3 s"
+    transfer.runtime.run(3)
+    assert [shard for shard, _, _ in transfer.completed] == order
+
+
 SLOW = SnapshotSettings(chunk_bytes=1000, window_chunks=4, bytes_per_s=100, keep_s=4.0)
 """At this pace, one chunk takes longer than an unused snapshot is kept."""
 
