@@ -2,7 +2,12 @@
 
 A function that may take long is a generator. It reports its work to the write batch, and yields when the
 slice is used up: `if batch.spend(): yield`. Work is counted and not timed, and where an entry pauses has no
-effect on what it writes. `docs/internals/slices.md` explains the whole mechanism.
+effect on what it writes. `docs/internals/flow_control.md` says what others see of an unfinished entry.
+
+Each pause frees the large values that the entry has read or replaced. What remains in memory is bounded by
+the limits of requests: the values that the entry brings, a few records for each key that it changes, and
+stored data that it copies, such as values in results. An entry has at most 8 commands that copy
+(`Spec.copies`).
 """
 
 from __future__ import annotations

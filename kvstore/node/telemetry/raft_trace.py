@@ -1,6 +1,36 @@
-"""Writes a line of JSON for every Raft event, if `KVSTORE_RAFT_TRACE` names a file (docs/internals/trace.md).
+"""Writes a line of JSON for every Raft event, if `KVSTORE_RAFT_TRACE` names a file.
 
 Tracing is off by default and then costs nothing. When it is on, each event costs one unbuffered write.
+`docs/internals/raft.md` has the fields of a line.
+
+**Order.** The lines of one node are in the order of its events. Between nodes the only order is that a
+`receive` follows the `send` of the same message, which may be received several times or never. A message that
+promises durable state is traced after its sync, but `append`, `vote` and `term` are traced before theirs. So
+a crash can undo what the trace shows, and `restart` shows what is left.
+
+**TLA+.** `tests/sim/stories/replication/test_raft_trace.py` replays a trace. For Ongaro's `raft.tla`, take
+one shard, with each replica as a server:
+
+| event | action |
+|---|---|
+| `restart` | `Restart`, which may also lose what was not synced |
+| `become_candidate`, `become_leader` | `Timeout`, `BecomeLeader` |
+| `send` of a `VoteRequest` | `RequestVote` |
+| `send` of an `AppendRequest` or a `Heartbeat` | `AppendEntries`; a heartbeat checks no previous entry |
+| `receive`, and then `become_follower` | `UpdateTerm`, and then the handler of the message |
+| `append` or `commit` at a leader | `ClientRequest`, `AdvanceCommitIndex` |
+
+The specification must allow these differences:
+
+- A pre-vote changes nothing, and a pre-candidate is a `Follower`.
+- A voter that is bound to a leader ignores the term of a vote request.
+- Votes carry a commit index, which a replica adopts if it has that entry. So do the answers to forwarded
+  gets, which have no `receive`.
+- A configuration takes effect when it is applied.
+- Messages to an earlier incarnation are dropped without a `receive`.
+
+The trace leaves out the heartbeats between nodes, syncs, compaction, the transfer of snapshots, and what a
+leader forgets of a peer whose disk is damaged.
 """
 
 from __future__ import annotations
