@@ -26,9 +26,10 @@ log = logging.getLogger(__name__)
 
 
 class Name:
-    """A host name, with one look-up at a time, which goes on when its callers give up. If that is stuck and
-    there are no addresses to fall back on, a second one may overtake it, because the resolver repeats a lost
-    query only after seconds.
+    """A host name and its addresses. It has one look-up at a time, which goes on when its callers give up.
+
+    If that look-up is stuck and there are no earlier addresses to use, a second one may start beside it,
+    because the resolver repeats a lost query only after seconds.
 
     `flags` are those of `getaddrinfo`. `on_end` is called after each look-up."""
 

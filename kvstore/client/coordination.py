@@ -545,11 +545,14 @@ class HeldClaim:
     def release(
         self, core: ClientCore, call: Release, timeout_s: float, start: Event, late: Release | None = None
     ) -> Plan[None]:
-        """Release the claim. Another client may have reused the id of a lease that may have expired. So such
-        a lease is revoked only by `late`, which must name its generation."""
+        """Release the claim by `call`.
+
+        A lease that may have expired is an exception, because another client may have reused its id. It is
+        revoked only by `late`, which must name the lease's generation, or else not at all."""
         if safe := call if self._has_token or self._clock() < self._until else late:
             was_there = yield from execute(core, safe, min(RELEASE_S_MAX, timeout_s), start)
-            # After its TTL it may have expired while the release was under way, which harms nobody.
+            # Report a loss only within the TTL. After it, the claim may simply have expired while the release
+            # was under way, which does no harm.
             if self._has_token and not was_there and self._clock() < self._until and not self.is_left_behind:
                 self.gone(self.why_lost or LockLost("it was freed before its release"))
 

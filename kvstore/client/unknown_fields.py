@@ -1,8 +1,11 @@
 """Carries the stored fields that a class does not have into an updated value, byte for byte.
 
-They stay with their object. Where it is unclear whether a new object continues an old one, the update is
-refused: a field like `is_admin` must neither pass to another object nor vanish. `docs/guides/typed.md` has
-the rule.
+Such *unknown fields* stay with their object. A new object *continues* an old one if it is the same Python
+object, has the same id, or is an unchanged copy. It then gets the old one's unknown fields. A new object that
+continues none is a *stranger*.
+
+If a stranger might be an edited copy of an object with unknown fields, the update is refused: a field like
+`is_admin` must neither pass to another object nor vanish. `docs/guides/typed.md` has the rule.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ class Node(NamedTuple):
         return {name: each.content() for name, each in found.items() if each.text not in _EMPTY}
 
     def scalars(self) -> dict[str, bytes]:
-        """The fields that hold no objects, unless they are empty."""
+        """The JSON of each field that is not empty, and holds no object."""
         found = {name: each for name, each in self.all_fields.items() if not (each.is_object or each.items)}
         return {name: each.text for name, each in found.items() if each.text not in _EMPTY}
 
@@ -63,7 +66,8 @@ class Node(NamedTuple):
                 yield from each.objects((*place, step))
 
     def with_objects(self, texts: Iterator[bytes], unknown: dict[str, bytes]) -> bytes:
-        """Return the JSON with `texts` in the place of its `objects`, and with further fields."""
+        """Return this node's JSON, with each of its `objects` replaced by the next of `texts`, and with the
+        fields `unknown` added."""
 
         def text_of(part: Node) -> bytes:
             return next(texts) if part.is_object else part.with_objects(texts, {})
@@ -128,10 +132,11 @@ class Merge:
         self._heirs: dict[int, Read] = {}
         """For the `id()` of each new node that continues an old object: that object."""
         self._renamed: set[int] = set()
-        """The `id()` of each new node that was read with another id. It is no copy of another object."""
+        """The `id()` of each new node whose Python object was read, and has had its id field changed since.
+        It must not be paired with another old object that has the new id."""
         self._kept: set[Read] = set()
         self._replaced: set[Read] = set()
-        """The objects in a field or list that now has a stranger."""
+        """The old objects whose field or list now holds a stranger."""
         self._strangers: list[Node] = []
         """The new objects that continue no old one."""
 
@@ -164,8 +169,11 @@ class Merge:
             self._find_same_objects(each, by_address)
 
     def _write(self, new: Node, before: Read | None, is_same_owner: bool) -> bytes:
-        """`before` was in the same field. `is_same_owner` is false below an object that may stand for another
-        thing than it did, where an equal copy may be that other thing's."""
+        """Return the JSON of `new`, with the unknown fields of the objects that it and its parts continue.
+
+        `before` is the old object that was in the same field. `is_same_owner` says that the enclosing object
+        continues an old one. Only then are parts paired because they are equal: two different users may have
+        equal addresses."""
         old = self._heirs.get(id(new))
         if old is not None:
             before, is_same_owner = old, True

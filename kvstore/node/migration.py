@@ -46,11 +46,14 @@ def describe(identity: DirectoryIdentity, path: str) -> str:
 def obstacles(
     me: NodeId, revision: int, answers: Mapping[NodeId, Hello | str], *, needs_majority: bool
 ) -> list[str]:
-    """Why the directory must not be raised yet. `answers` has the Hello of every other member, or the reason
-    why it gave none. `revision` is that of this node's cluster map.
+    """Return the reasons why the directory must not be raised yet.
 
-    A node may have missed changes of the members. So only those with the newest map count the majority, and
-    the others follow a raised node. The nodes of one machine count once: they are upgraded together."""
+    `answers` has the Hello of every other member, or the reason why it gave none. `revision` is that of this
+    node's cluster map.
+
+    A node may have missed changes of the members, and would count the wrong majority. So only a node with the
+    newest map is raised because a majority is upgraded. The others wait until some node has been raised. The
+    nodes of one machine count once, because they are upgraded together."""
     # A node that has lost its directory has no cluster id, and cannot help the cluster to serve.
     hellos = {
         node: each for node, each in sorted(answers.items()) if isinstance(each, Hello) and each.cluster_id

@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from kvstore.store.write_batch import WriteBatch
 
 SPANS_MAX: Final = 16
-"""A forgotten outage counts like any other time. So ages never fall, on which `sessions.py` relies."""
+"""The most outages that a shard remembers. A forgotten one counts as ordinary time again. So forgetting can
+only raise an age and never lower it, which `sessions.py` relies on."""
 
 Spans = list[tuple[int, int]]
 """The start and end of each outage on the shard clock, oldest first."""

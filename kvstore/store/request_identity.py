@@ -19,10 +19,11 @@ PRINCIPAL_BYTES_MAX: Final = 64
 REDIS_PRINCIPAL: Final = b"the Redis port"
 """Its results are stored whatever the caps say, so they do not count against the cap of the others."""
 BORROWER: Final = b"+"
-"""Begins a principal that may exceed its share. Only stored commands and sessions have it. The rule travels
-in the command, so that all replicas apply an entry alike."""
+"""The first byte of a principal whose sessions may exceed its share while there is room. Only stored commands
+and sessions have it. It travels in the command, so that all replicas apply an entry alike."""
 NAMED: Final = b"="
-"""Begins a borrower that may also use the reserve, and whose name follows as text."""
+"""Like `BORROWER`, for a principal that may also use the reserve when the room for sessions is full. Its name
+follows as text."""
 
 
 class RequestIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

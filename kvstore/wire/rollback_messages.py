@@ -11,19 +11,19 @@ class Marks(msgspec.Struct, frozen=True, array_like=True, tag=180):
     """Sent on each new link, and whenever the sender's mark has risen."""
 
     mine: Mark | None
-    """None until the mark has risen in this process. Otherwise a peer could vouch for a waiting node by
-    that node's own word."""
+    """The sender's mark, or None until it has risen in this process. Otherwise a node that still waits could
+    tell a peer its mark, and the peer would then vouch for it on that evidence alone."""
     yours: Mark
 
 
 class LogEndsRequest(msgspec.Struct, frozen=True, array_like=True, tag=181):
     id: int
-    """The same in all requests of one process. Only an answer from after its start counts."""
+    """The same in all requests of one process, so that it can ignore the answers to an earlier process."""
     mark: Mark
     told: Mark | None
     """The sender's mark as the receiver last said that it has heard it."""
     shards: tuple[ShardId, ...]
-    """Those of the sender's replicas, which may have been removed without its knowing."""
+    """The shards of which the sender has replicas. It may have been removed from some without knowing it."""
 
 
 class LogEnd(msgspec.Struct, frozen=True, array_like=True):
@@ -37,7 +37,8 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
     last_term: Term
     last_index: LogIndex
     leads: Configuration | None
-    """The voter's configuration, if it leads the asker and has fenced off earlier campaigns."""
+    """The voter's configuration, if it leads the asker's shard and has committed its fence, where one is
+    needed (`node/rollback/log_ends.py`). Otherwise None."""
     is_waiting: bool
     voters: tuple[ReplicaId, ...]
     """The voters that this one's log names. The asker may have forgotten that they have joined."""

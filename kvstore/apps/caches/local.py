@@ -253,7 +253,7 @@ def _reusable[V](value: V) -> V:
             "the function returned a coroutine, which cannot be kept: use get_or_await, or decorate the "
             "`async def` itself"
         )
-    # A mock has the methods of an iterator too, but is not its own.
+    # A mock also has the methods of an iterator, but `iter` does not return the mock itself.
     if (isinstance(value, Iterator) and iter(value) is value) or (
         isinstance(value, AsyncIterator) and aiter(value) is value
     ):

@@ -137,7 +137,8 @@ def tagged(value: Any, *, is_key: bool = False) -> Any:
             return [base.__name__, str(value)]
     if not isinstance(value, dict | list):
         raise TypeError(f"a {kind.__name__} cannot be stored")
-    # A function may read more of an argument than its items. And a MultiDict has more values than items.
+    # This is a subclass of dict or list. It cannot be part of a key, because the function may read more of it
+    # than its items. As a value it must equal its plain form, which a MultiDict may not.
     plain = dict(value.items()) if isinstance(value, dict) else list(value)
     if is_key or plain != value:
         raise TypeError(f"a {kind.__name__} cannot be stored, but a plain {type(plain).__name__} can")

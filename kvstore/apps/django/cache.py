@@ -162,8 +162,10 @@ class KvCache(BaseCache):  # type: ignore[misc]
 
 
 def _outdating(key: Any) -> tuple[type[Exception], ...]:
-    """The refusals of a `set` after which the old value is deleted, because it is out of date. A session
-    stays when the store is full: it is no copy of other data, and the request that would change it fails."""
+    """The errors of a `set` after which the key's old value is deleted, because it is out of date.
+
+    A session is not deleted when the store is full. It has no other copy, and the request that tried to
+    change it fails, so the old value is still right."""
     return (TooLarge,) if _SESSION_KEY.fullmatch(str(key)) else (TooLarge, QuotaExceeded, DiskFull)
 
 

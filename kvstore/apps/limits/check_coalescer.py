@@ -1,8 +1,8 @@
 """Lets the checks of an `AsyncLimiter` share requests, at little cost for each.
 
-A burst must not look like an outage. So its requests take turns, their timeouts begin when they are sent, and
-a busy event loop causes no timeout. A request that waits for a shard's leader gives up its turn, and takes
-a new one for each retry.
+A burst must not look like an outage. So only a *window* of full requests is in flight, and the others wait
+for their *turn*. A request's timeout begins when it is sent, and a busy event loop causes no timeout. A
+request that waits for a shard's leader gives up its turn, and takes a new one for each retry.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ WINDOW_MIN: Final = 2
 WINDOW_MAX: Final = 64
 """The window grows up to this while requests spend their time on the network, and not at the node."""
 TURN_S_MAX: Final = 10.0
-"""A request that has waited this long for its turn is sent anyway. A retry that goes last fails."""
+"""A request that has waited this long for its turn is sent anyway. A retry in `_last_turns` fails instead."""
 _ROUNDING_S: Final = 1e-6
 
 
@@ -54,7 +54,8 @@ class CheckCoalescer(Coalescer):
         self._turns: deque[asyncio.Future[bool]] = deque()
         """Each tells a waiting request whether it may be sent."""
         self._last_turns: deque[asyncio.Future[bool]] = deque()
-        """Those of retries, while the cluster gives other verdicts. New checks go ahead of them."""
+        """Like `_turns`, for retries while the cluster answers other checks. They wait behind all new
+        checks."""
         self._held: dict[ShardCalls, asyncio.Future[bool]] = {}
         """The unfinished requests that wait or have waited for their first turn, with that turn."""
         self._window = WINDOW_MIN
@@ -182,7 +183,8 @@ class CheckCoalescer(Coalescer):
                 self._end_turn(part)
             if isinstance(effect, Send):
                 if is_full and part not in self._full:
-                    # Without any verdict it may be an outage, which ends all waits once this request fails.
+                    # If no check was answered meanwhile, this may be an outage. Then the retry goes first,
+                    # because its failure ends the wait of all other requests.
                     is_served = self._breaker.answer_count > answer_count
                     await self._take_turn(part, "last" if is_served else "first")
                 sent_at = clock.time()

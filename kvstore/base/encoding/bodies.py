@@ -26,7 +26,8 @@ _JSON_TYPES = frozenset({"application/json", "application/x-www-form-urlencoded"
 """Content types that are parsed as JSON. The form type is included because `curl -d` sends it by default."""
 
 _SHOWN_CHARS: Final = 200
-"""msgspec's errors quote an unknown name in full. So much of their start and of their end is passed on."""
+"""msgspec's errors quote an unknown name in full, however long it is. Only this many characters from the
+start and from the end of such a message are passed on."""
 _PLACE = re.compile(r" - at `\$\.?(.+)`$")
 _FIELD = re.compile(r"field `(.+?)`")
 

@@ -18,9 +18,9 @@ from kvstore.errors import TooLarge
 
 VALUES_MAX: Final = 120_000
 BYTES_PER_VALUE: Final = 48
-"""A body may have one more value for each such part of its size."""
+"""For every 48 bytes of its size, a body may have one value more than `values_max`."""
 VALUES_PER_OPERATION: Final = 12
-"""A put with all its fields has 14 values, and is large enough for the other two."""
+"""A put with all its fields has 14 values. Its size earns it the other two, by `BYTES_PER_VALUE`."""
 SMALL_BYTES: Final = 96 << 10
 """A body up to this size takes under 16 MiB whatever it holds, so its values are not counted."""
 
@@ -34,7 +34,8 @@ class ValueLimits(NamedTuple):
     objects_max: int | None = None
     """The setting `body_objects_max`, for the routes that it applies to."""
     few_members: int = 11
-    """So many members for each list or object count once. By default, the fields of the largest operation."""
+    """This many members for each list or object count as one value each, and further members as two. The
+    default is the number of fields of the largest operation."""
 
 
 @cache
@@ -59,7 +60,8 @@ def check_values(body: bytes, is_packed: bool, limits: ValueLimits) -> None:
     values_max += size // BYTES_PER_VALUE
     objects_max = size if objects_max is None else objects_max
     if not is_packed:
-        # Most JSON passes even if the marks in its strings count too, and all members twice. That is faster.
+        # First try a fast overestimate, which most JSON passes: count the brackets, commas and colons inside
+        # strings too, and every member twice.
         values, objects, members = _count_marks(body.translate(None, _NOT_STRUCTURE))
         if values + members <= values_max and objects <= objects_max:
             return

@@ -159,7 +159,8 @@ class Request:
         self.sink = sink
         self.is_answered = False
         self.has_left = False
-        """Whether the connection was reset. The writes of one that is only closed must be stored."""
+        """Whether the client has reset the connection. After an orderly close it may still wait for the
+        response, so its writes must be stored."""
         self.on_gone: Callable[[], None] | None = None
         """Called if the caller disconnects before the response is complete."""
         self.on_end_of_input: Callable[[], None] | None = None

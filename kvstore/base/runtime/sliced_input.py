@@ -1,11 +1,13 @@
-"""Handles the input of a port's connections in slices, also if thousands have some at the same moment.
+"""Handles the input of a port's connections in slices, even if thousands have input at the same moment.
 
-Once a slice is used up, a connection reads only a few bytes and stops reading until they have had their turn.
-The rest of its input, and the end of it, wait in the kernel.
+A *slice* is the time that input may take in one turn of the event loop. Once it is used up, a connection
+reads only a few bytes, and stops reading until those have had their turn. The rest of its input, and any end
+of file, wait in the kernel.
 
-A crowd's connections are mostly new. So several queues take turns: first reads, which have the costly part of
-a TLS handshake, those of young connections, and those of settled ones. Each kind has one queue for long input
-and one for short input, so that a get does not wait behind a crowd's large values.
+In a crowd most connections are new, and must not hold up the established ones. So three kinds of read take
+turns: first reads, which have the costly part of a TLS handshake; reads of young connections; and reads of
+settled ones. Each kind has one queue for long input and one for short input, so that a get does not wait
+behind a crowd's large values.
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ HELD_BYTES: Final = 4096
 SETTLED_READS: Final = 16
 """A connection is settled after this many reads."""
 FEW_CONNECTIONS: Final = 2048
-"""While a port has at most this many connections, a settled one is read directly from then on, because
-reading in slices costs its callers up to a third of their rate."""
+"""While a port has at most this many connections, a connection that has settled leaves the slices for good,
+because they cost its caller up to a third of its rate."""
 
 
 class SlicedInput:
@@ -58,7 +60,8 @@ class SlicedTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._held_since_s = 0.0
         self._read_count = 0
         self._long_through = 0
-        """The number of the read after the latest long one. It may end a large request, so it is long too."""
+        """Reads up to this number count as long. That includes the read after a long one, because it may be
+        the end of a large request."""
         self._is_paused = False
 
     # --- from the socket --------------------------------------------------------------------------

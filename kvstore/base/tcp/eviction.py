@@ -1,11 +1,17 @@
-"""The order in which open connections give way to a new one, at a cap.
+"""Decides which open connection is closed to admit a new one, when the number of connections is at its cap.
 
-Subscribers that keep reading, and callers that wait for a response, never do. Newcomers do only beyond half
-of all connections, or else a flood of silent ones would lock every other caller out.
-Long polls and watches whose peer has closed its end go last, because it may still be reading.
+They are closed in this order:
 
-Among long-idle connections, HTTP's go first: their callers expect an idle timeout, and reconnect unharmed.
-The *sessions* of the other ports have no such timeout, and their next command may fail.
+1. HTTP connections that have long been idle. Their clients expect an idle timeout, and reconnect unharmed.
+2. Long-idle *sessions*, which are the connections of the other ports. Their next command may fail.
+3. Connections whose peer is slow.
+4. Other idle connections.
+5. New connections, but only those beyond half of all connections. Otherwise a flood of silent ones would lock
+   every other caller out.
+6. Idle connections inside a transaction.
+7. Long polls and watches whose peer has closed its end, because it may still be reading.
+
+Subscribers that keep reading, and callers that wait for a response, are never closed.
 """
 
 from __future__ import annotations

@@ -137,7 +137,8 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
             await asyncio.gather(*(self._driver.share(plan, on_spawn=spawned.append) for plan in plans))
             await asyncio.gather(*spawned)
         except asyncio.CancelledError:
-            for retry in spawned:  # It could undo a later write of the caller.
+            # A retry that went on after the cancellation could overwrite a later write of the caller.
+            for retry in spawned:
                 retry.cancel()
             raise
 

@@ -101,10 +101,11 @@ class Coalescer(forks.PerProcess):
         return core.is_routing and core.routes.shard_of(call.key) is None
 
     async def _call_unrouted[T](self, call: Operation[T], limit_s: float) -> T:
-        """Wait for a slot for less than a quarter of the timeout. The routes usually come in that time.
+        """Send a call whose route is not known yet. Only a few such calls run at once.
 
-        It counts from the next turn of the event loop, because starting a large burst can take longer. Each
-        call would then open a connection."""
+        The others wait for a slot, for less than a quarter of their timeout. The routes usually arrive in
+        that time. The wait counts from the next turn of the event loop, because starting a large burst of
+        calls can take longer than the wait, and each call would then open its own connection."""
         slots, loop = self._unrouted, asyncio.get_running_loop()
         if not slots.locked():
             async with slots:
@@ -112,7 +113,8 @@ class Coalescer(forks.PerProcess):
         began_at = loop.time()
 
         def send_alone() -> Awaitable[T]:
-            # The timeout begins now, unless an earlier attempt would have reached no node either.
+            # The wait does not count against the timeout, unless no node was reachable meanwhile. In that
+            # case the call would have spent the time on failed attempts anyway.
             lost_s = loop.time() - began_at if self._driver.core.refused_at >= began_at else 0.0
             return self._driver.call_within(call.as_call(), limit_s - lost_s)
 

@@ -53,7 +53,8 @@ class BaseRenewer[Flag: Settable](forks.PerProcess):
         """Builds the call for `HeldClaim.give_up`."""
         self.is_given_up = False
         self.owner: object = None
-        """For a result of `acquire`, until it is released: the lock's key, and the thread or task."""
+        """The lock's key, and the thread or task that has called `acquire`. None after the release, and for a
+        claim that did not come from `acquire`."""
 
     @property
     def claim(self) -> HeldClaim:
@@ -150,8 +151,8 @@ class BaseLease[Flag: Settable]:
 
 
 def owed_revoke(driver: BaseDriver, lease: str | None) -> Release | None:
-    """Return the call that must precede a grant with this id, if the store may still have a lease of this
-    client with it."""
+    """Return the call that revokes this client's earlier lease with this id, if the client has lost it or
+    given it up and the store may still have it. Send that call before the id is granted again."""
     earlier = driver.attached.get(BaseLease, {}).get(lease) if isinstance(lease, str) else None
     if earlier is None or not (earlier.claim.has_lapsed or earlier.is_given_up) or earlier._is_inherited:
         return None

@@ -70,13 +70,16 @@ class BaseLock[Held: BaseHeld[Any]]:
     def _own(self, held: Held, caller: object) -> None:
         """Record a result of `acquire`."""
         held._renewer.owner = self._queue.key, caller
-        # A task's result or traceback may hold the renewer. As a key, the task would keep both for ever.
+        # The key has the caller's id, and not the caller. A task's result or traceback may refer to the
+        # renewer, so a reference to the task would keep both alive for ever.
         self._acquired[self._queue.key, id(caller)] = held._renewer
         self._owners[held] = caller
 
     def _lapsed(self, caller: object) -> Any:
-        """Return the renewer of the caller's oldest lost hold, behind which it would otherwise queue, or
-        None. The loss of its latest hold may not have been reported yet."""
+        """Return the renewer of this caller's oldest lost hold of the lock, or None.
+
+        The store may still have that hold, and a new `acquire` would wait behind it. The caller's latest hold
+        is checked too, because its loss may not have been reported yet."""
         owner = self._queue.key, caller
         found = (*self._driver.lapsed.copy(), self._acquired.get((self._queue.key, id(caller))))
         return next((each for each in found if each and each.owner == owner and each.claim.has_lapsed), None)

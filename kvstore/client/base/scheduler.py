@@ -21,7 +21,8 @@ was suspended."""
 
 
 class Scheduler:
-    """Its methods are steps (`client/steps.py`). It reads no clock: each answer says how long to wait."""
+    """Keeps one schedule declared. Its methods are generators of steps (`client/steps.py`). It reads no
+    clock, because each answer of the store says how long to wait."""
 
     def __init__(
         self,
@@ -34,14 +35,15 @@ class Scheduler:
         self._driver, self._calls, self._fields = driver, calls, fields
         self._on_job, self._warn = on_job, warn
         self._is_created = False
-        """From then on it creates nothing, so that a removal also stops the workers that are running."""
+        """Whether the schedule is known to have been stored. Later declarations then do not create it again,
+        so that removing a schedule also stops the workers that are running."""
         self._pause_s = 0.0
         self._failure = ""
         """The code of the error that was last reported, until a declaration succeeds."""
 
     def begin(self, limit_s: float) -> Steps[None]:
-        """Declare the schedule, and raise the errors of that. If the store only cannot take the job now, the
-        worker must still start, because its work may be what makes room."""
+        """Declare the schedule for the first time, and raise any error. If the store merely cannot take the
+        job now, only warn: the worker must still start, because its work may be what makes room."""
         try:
             yield from self._declare(limit_s)
         except KvError as error:

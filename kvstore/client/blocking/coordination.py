@@ -78,7 +78,8 @@ class Renewer(BaseRenewer[threading.Event]):
         self._end.set()
         if self._is_left_to_expire and not self._is_inherited:
             self._is_left_to_expire = False
-            with ignoring(RuntimeError):  # No thread can be started, so it does expire.
+            # If no thread can be started, the claim is left to expire.
+            with ignoring(RuntimeError):
                 self._thread = self._driver.in_thread(self._release_or_give_up, self._end)
 
     def drop(self) -> None:

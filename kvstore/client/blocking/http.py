@@ -150,7 +150,8 @@ class Pool:
                 made = secure = self._tls.wrap(made, host)
                 self._register(made)
                 yield from self._retry(secure.do_handshake, send.timeout_s)
-            made.send(encode(send.request, send.address, self._token()))  # It fits into an empty buffer.
+            # One `send` is enough, because the request fits into the new socket's empty buffer.
+            made.send(encode(send.request, send.address, self._token()))
             answer = Response()
             while not answer.status:
                 piece = yield from self._retry(lambda: made.recv(RECEIVED_BYTES_MAX), send.timeout_s)

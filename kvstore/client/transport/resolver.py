@@ -20,16 +20,17 @@ SLOW_S = 1.0
 
 
 class Resolver:
-    """A thread-safe cache of look-ups. Each name has one at a time, for all its ports. That runs in a daemon
-    thread, which continues when its callers time out, so that later callers find the result."""
+    """A thread-safe cache of DNS look-ups. Each name has one look-up at a time, whatever the port. It runs in
+    a daemon thread, which continues when its callers time out, so that later callers find the result."""
 
     def __init__(self) -> None:
         self._lock = SafeLock(threading.RLock())
         self._latest: dict[str, _LookUp] = {}
         self._good: dict[str, _LookUp] = {}
-        """The last that succeeded. It serves other callers while one waits for a fresher answer."""
+        """Each name's last successful look-up. It serves other callers while one waits for a fresher
+        answer."""
         self._fresh: dict[str, _LookUp] = {}
-        """The last that was begun for a caller that needs a fresh answer."""
+        """Each name's last look-up that was begun for a caller that needs a fresh answer."""
 
     def addresses(self, host: str, port: int, timeout_s: float, *, is_fresh: bool) -> list[Any]:
         """Wait for a look-up. Raises OSError."""

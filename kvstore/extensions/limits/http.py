@@ -23,7 +23,7 @@ from kvstore.rules.limits.subject import hashed_key
 _CHECK: Final = 'an object with "user", "key", "ip", "endpoint", "tier", "cost" or "limits"'
 _ERRORS: Final = (415, 501, 503, 504)
 _FIELDS_OF_A_CHECK: Final = 7
-"""Each of its own limits has as many."""
+"""The most fields of a check, and also of each limit that is given inside a check."""
 
 
 routes = Routes()

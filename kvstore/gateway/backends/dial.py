@@ -24,10 +24,16 @@ HEAD_START_S: Final = 0.25
 
 
 class Dial:
-    """`open_at` connects to an address, given the time for which the connection may be reused, and a function
-    to call when a TLS handshake begins. A busy backend must not get several handshakes for each request. So
-    a handshake's head start is the address's whole share of the timeout, and lasts while the address is known
-    to complete others. With TLS an abandoned address is still tried: its next owner has no certificate."""
+    """One attempt to connect to a backend's name, by any of its addresses.
+
+    `open_at` connects to one address. It gets the time for which the connection may be reused, and a function
+    to call when a TLS handshake begins.
+
+    A busy backend must not get several handshakes for each request. So once a handshake has begun, the next
+    address waits for a whole share of the timeout, and for as long as the first completes other handshakes.
+
+    With TLS, even an address that the backend has abandoned is tried. Another service that has taken it over
+    would fail the check of the certificate."""
 
     def __init__(
         self,

@@ -50,7 +50,8 @@ class BackendName:
         name.join_or_begin()
         patience_s = PATIENCE_S if name.began_s < self._stale_at_s else STALE_PATIENCE_S
         await name.wait(name.began_s + min(patience_s, timeout_s / 2))
-        # The resolver's order says which IP version works here, but not whose turn it is: glibc sorts.
+        # The resolver's first address shows which IP version works here. glibc sorts its answers, so they do
+        # not rotate, and we rotate through the addresses of that version ourselves.
         is_ipv6 = ":" in name.addresses[0]
         candidates = sorted({each for each in name.addresses if (":" in each) == is_ipv6})
         self._turn += 1
@@ -84,8 +85,11 @@ class BackendName:
                 self.abandoned.add((address, port))
 
     async def _probe(self, address: str, port: int) -> None:
-        """Keep dialling an address that refuses. Rare requests would not show whether it has accepted in
-        between, and might first meet its next owner."""
+        """Dial an address that refuses connections again and again, until it accepts one or counts as
+        abandoned.
+
+        Rare requests alone would not show whether it has refused all the time. The next one might reach
+        another service that has taken the address over."""
         for _ in range(math.ceil(ABANDONED_S / PROBE_S) + 1):
             await asyncio.sleep(PROBE_S)
             if (address, port) not in self._refused_since_s or (address, port) in self.abandoned:

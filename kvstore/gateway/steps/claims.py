@@ -70,8 +70,9 @@ class ClaimReader:
         return self._texts(claims, self._scope)
 
     def _tier_of(self, claims: Mapping[str, Any]) -> str:
-        """Anything but one value is refused: it would get a policy's general rate, although it may name a
-        tier that the policy blocks."""
+        """Return the token's tier, or "" if it has none. A claim with several values or a nested one is
+        refused. Ignoring it would give the caller a policy's general rate, although it may name a tier that
+        the policy blocks."""
         items = _items(claims, self._tier)
         if len(items) > 1 or any(isinstance(each, dict | list) for each in items):
             detail = (

@@ -70,8 +70,11 @@ class Routes[T]:
         raise MethodNotAllowed(f"no route covers {method} here; allowed: {allow}", allow=allow)
 
     def guard_of_options(self, taken: Pattern, path: str) -> tuple[Pattern, T] | None:
-        """The route for GET, if an OPTIONS request has taken another method's route that demands less. Many
-        backends answer a method that they do not expect like GET."""
+        """Return the path's route for GET, if the caller of an OPTIONS request must satisfy that too.
+
+        That is so if the request has `taken` the route of another method, which demands less of its callers.
+        Many backends answer an unexpected method as they would a GET, so OPTIONS could bypass the stricter
+        route."""
         found = None if taken.method in ("", "OPTIONS") else self._first("GET", canonical_path(path))
         return found if found and not self._demands[found[0]] <= self._demands[taken] else None
 

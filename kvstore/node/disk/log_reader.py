@@ -25,10 +25,11 @@ log = logging.getLogger(__name__)
 
 THREAD: Final = "log-reader"
 WAIT_S: Final = 1.0
-"""How long a convoy waits for a shard that does not ask for more, or after an error that may pass."""
+"""How long a convoy waits for a shard to ask for more entries, and how long it pauses after a read error that
+may be temporary."""
 
 Request = tuple[ReplicaId, LogIndex]
-"""The member that entries are for, and the first of them."""
+"""The replica that needs the entries, and the index of the first one."""
 
 
 @dataclass(slots=True)

@@ -24,7 +24,8 @@ EXCESS: Final = 4
 """A queue overflows only at this multiple of its bound. At the bound itself the port stops reading long
 commands, but each connection can still deliver a command that fits into one read."""
 _NEWEST_FIRST_S: Final = 1.0
-"""After an overflow the newest write starts first for this long, because its client is still there."""
+"""For this long after an overflow, the newest write starts first, because its client is the least likely to
+have given up."""
 
 
 class Write(Protocol):
@@ -43,7 +44,8 @@ class _Queue:
     waiting_bytes: int = 0
     running_bytes: int = 0
     abandoned_bytes: int = 0
-    """Of the short writes that were dropped in the current overflow, because their clients had given up."""
+    """The size of the short writes that were dropped in the current overflow, because their clients had given
+    up."""
     waits_since: float = 0.0
     succeeded_at: float = -math.inf
     overflowed_at: float = -math.inf
@@ -70,8 +72,9 @@ class BlockingQueues:
         queue.waiting[write] = now, start
         queue.waiting_bytes += write.byte_count
         self._advance(queue)
-        # If many clients time out, waiting spares them no error, and their reconnects would swamp the node. A
-        # connection that is older than the overload has not timed out, so its writes keep waiting.
+        # Once many clients have timed out, a longer wait only ends in more timeouts, and their reconnects
+        # would swamp the node. So refuse the writes of connections that were opened during the overload. An
+        # older connection has not timed out, so its writes keep waiting.
         while 2 * queue.abandoned_bytes >= self.bytes_max and queue.waiting_bytes > self.bytes_max:
             newcomer = next((each for each in queue.waiting if each.connected_at > queue.waits_since), None)
             if newcomer is None:
@@ -81,10 +84,12 @@ class BlockingQueues:
             self._overflow(queue, next(iter(queue.waiting)))
 
     def on_client_gone(self, shard: ShardId, write: Write, unread_bytes: int) -> None:
-        """Drop the write if its queue is beyond the bound. Otherwise it still runs, as in Redis.
+        """Drop the write of a client that has left, if its queue is beyond the bound. Otherwise the write
+        still runs, as in Redis.
 
-        Unread commands count too. Their clients' disconnects show only once they are read, so the shard would
-        otherwise spend all its time on writes that nobody waits for."""
+        `unread_bytes`, the commands that the port has not read yet, count towards the bound. A client's
+        disconnect shows only once its commands are read, so the shard could otherwise spend all its time on
+        writes whose clients have left."""
         queue = self._queues.get(shard)
         if queue and write in queue.waiting and queue.waiting_bytes + unread_bytes > self.bytes_max:
             queue.abandoned_bytes += write.byte_count if write.byte_count <= 2 * LONG_BYTES else 0

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from kvstore.node.replication.host import Host
 
 _LEADERLESS_SHARE: Final = 1 / 8
-"""While requests wait for the budget, the writes of shards without a leader keep at most this share of it."""
+"""While other requests wait for the memory budget, the writes of shards without a leader may hold at most
+this share of it."""
 
 
 class LinkQueue:
@@ -39,9 +40,11 @@ class LinkQueue:
         return self._bytes_of.total()
 
     def takes(self, call: WriteCall, node: NodeId | None) -> bool:
-        """Whether the write must not be sent to `node` now. It then has failed, or will be routed again."""
+        """Return False if the write may be sent to `node` now. Otherwise take it over: refuse it, or queue it
+        and route it again later. `node` is None if the shard has no leader."""
         host, shard, size = self._host, call.shard, len(call.command)
-        host.frames.flush()  # The link counts only what it has been given.
+        # `room_bytes` does not count the frames that have not been handed to the link yet.
+        host.frames.flush()
         has_room = node is not None and host.frames.room_bytes(node, Lane.APPEND) > 0
         if (has_room and shard not in self._bytes_of) or rules.is_exempt(call):
             return False

@@ -1,4 +1,4 @@
-"""Which writes may be queued, and when a queued write is refused."""
+"""Decides which writes wait in a queue, and when a waiting write is refused."""
 
 from __future__ import annotations
 
@@ -27,9 +27,10 @@ if TYPE_CHECKING:
     from kvstore.store.machine import Machine
 
 RESERVE_S: Final = 0.4
-"""A write needs at least this much of its timeout after its wait, or half of a shorter timeout."""
+"""A waiting write is refused when less than this is left of its timeout. If the timeout is shorter than twice
+this, it is refused when half is left."""
 PREPARE_WAIT_S_MAX: Final = 1.0
-"""A transaction may hold locks in other shards while its prepare waits."""
+"""The longest that a prepare waits in a queue, because its transaction may hold locks in other shards."""
 
 _KEY_WRITES: Final = (Put, Incr, Delete, DeleteRange, Txn, Prepare, EtcdTxn)
 _CODES: Final = frozenset(
@@ -44,8 +45,11 @@ class Queueing(Enum):
 
 
 def is_exempt(call: WriteCall, machine: Machine | None = None) -> bool:
-    """Renewals, releases, acknowledgements, decisions, Redis' ops and the node's own pass every queue, and
-    enter the log even if nobody waits for them. `machine` is the leader's, which alone knows all releases."""
+    """Whether the write passes every queue, and enters the log even if its caller has left.
+
+    That holds for renewals, releases, acknowledgements, decisions of transactions, Redis' ops and the node's
+    own ops. The leader passes its `machine`, to look up whether a delete of etcd's releases a lock. Without
+    it, every delete of a single etcd key counts as a release."""
     if call.queueing is not None:
         return call.queueing is Queueing.PASSES
     ops = commands.decode(call.command)[1]
@@ -60,7 +64,10 @@ def is_exempt(call: WriteCall, machine: Machine | None = None) -> bool:
 
 
 def is_too_late(arrived_at: float, deadline: float, now: float, run_s: float = 0.0) -> bool:
-    """Whether a request that waits can no longer finish in time. `run_s` is what a recent one has needed."""
+    """Whether a waiting request can no longer finish in time.
+
+    `run_s` is how long a recent request took after its wait. The request needs twice that or `RESERVE_S`,
+    whichever is more, but never more than half of its timeout."""
     return deadline - now < min((deadline - arrived_at) / 2, max(RESERVE_S, 2 * run_s))
 
 
@@ -71,7 +78,8 @@ def has_waited_too_long(call: WriteCall, now: float, run_s: float) -> bool:
 
 
 def is_unwanted(call: WriteCall, now: float, machine: Machine | None = None) -> bool:
-    """Whether the write must stay out of the log, because nobody waits for it. It could undo a later one."""
+    """Whether the write must stay out of the log, because its caller has left or timed out. Applied late, it
+    could overwrite what that caller has written since."""
     return (call.deadline <= now or call.is_abandoned) and not is_exempt(call, machine)
 
 
@@ -89,8 +97,10 @@ def overloaded(shard: int) -> Overloaded:
 
 
 def _may_release(ops: Sequence[Packed], machine: Machine | None) -> bool:
-    """Clients of etcd release a lock by deleting its key, and do not retry that. The key has a lease, or is
-    absent while its put is not applied yet."""
+    """Whether the ops may be the release of one of etcd's locks, which its clients do not retry.
+
+    A release is the delete of a single key. That key has a lease, or is still absent because the put that
+    created it has not been applied yet."""
     if len(ops) > 1 or not isinstance(op := unpack(ops[0]), EtcdShrink):
         return False
     deletes = [each for each in tree.walk(op.root) if isinstance(each, tree.Delete)]

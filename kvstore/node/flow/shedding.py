@@ -1,8 +1,9 @@
 """Load shedding at the node that receives a request, wherever its shard is led.
 
-A leader can refuse only what has been read, built and forwarded. For batches, transactions and large values
-that costs about as much as serving them. So once a write was too late, the node has only as many on their way
-to the shard as that finishes in a short time. It refuses the rest unread or unbuilt.
+A leader can refuse a write only after it has been read, built and forwarded. For batches, transactions and
+large values, that costs about as much as serving them. So once a write for a shard was refused as too late,
+this node limits the bytes that it has in flight to the shard. The limit is what the shard has recently
+finished in about `WAIT_S`. Further requests are refused before they are read or built.
 """
 
 from __future__ import annotations
@@ -23,9 +24,10 @@ if TYPE_CHECKING:
 LASTS_S: Final = 1.0
 """Shedding ends this long after the last refusal."""
 LASTS_S_MAX: Final = 10.0
-"""It ends this long after the last write that was too late, because its own refusals prove no overload."""
+"""Shedding ends at the latest this long after the last write that was too late. Refusals by the shedding
+itself do not prove that the shard is still overloaded."""
 WAIT_S: Final = 0.25
-"""While it lasts, a request waits about this long."""
+"""While a shard's load is shed, a request that is admitted waits about this long."""
 
 
 @dataclass(slots=True)
@@ -37,10 +39,12 @@ class _Overload:
     because one impatient caller must not get the others refused."""
     fastest_s: float = math.inf
     window_bytes: float = 0.0
-    """A moving average of what succeeds in `WAIT_S` plus twice `fastest_s`, a write that did not wait."""
+    """The limit on the bytes in flight. It is a moving average of the bytes that succeed within `WAIT_S` plus
+    twice `fastest_s`, which is the duration of the fastest write."""
     open_bytes: int = 0
     unread_bytes: float = 0.0
-    """Of the requests that were let in and have yet to arrive. It fades, because some never arrive."""
+    """The size of the admitted requests whose bodies are still to be read. It decays over time, because some
+    bodies never arrive."""
 
 
 class LoadShedding:
@@ -55,14 +59,16 @@ class LoadShedding:
     def refusal(
         self, shard: ShardId, arrived_at: float, deadline: float, size: int = 0, wait_s_max: float = math.inf
     ) -> Overloaded | None:
-        """Ask this before the costly work for a request. `size` is that of one which is still unread."""
+        """Return the error if the request must be shed, else None. Call this before the costly work for it.
+        If the request's body is still unread, pass its `size`."""
         load, now, timeout_s = self.overloads.get(shard), self._now(), deadline - arrived_at
         if rules.is_too_late(arrived_at, deadline, now):
             self._begin(shard, timeout_s)
             return rules.overloaded(shard)
         if load is None or min(timeout_s, wait_s_max) > 2 * load.timeout_s:
             return None
-        # Refusing what has waited long at this node makes the next requests wait less.
+        # A request that has already waited long at this node is refused, which shortens the wait of those
+        # behind it.
         if now - arrived_at < WAIT_S and load.open_bytes + load.unread_bytes <= max(
             load.window_bytes, size / 2
         ):
@@ -72,7 +78,8 @@ class LoadShedding:
         return rules.overloaded(shard)
 
     def count(self, call: WriteCall) -> None:
-        """Call this for each write of this node while there are `overloads`."""
+        """Count a write as in flight until it is answered. Call this for each write of this node while
+        `overloads` is not empty."""
         load, size = self.overloads.get(call.shard), len(call.command)
         if load is not None and call.done is not None and not rules.is_exempt(call):
             load.unread_bytes = max(0.0, load.unread_bytes - size)

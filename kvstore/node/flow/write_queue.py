@@ -22,11 +22,13 @@ if TYPE_CHECKING:
     from kvstore.node.replication.replica import Replica
 
 WORK_S: Final = 0.2
-"""A leader keeps as much in its log as it applies in this time."""
+"""A leader's log holds only as many unapplied bytes as the leader applies in this time."""
 LOG_BYTES_MAX: Final = 2 << 20
-"""It keeps at most an equal share of this, plus one write, because links and disks may be the bottleneck."""
+"""A second bound on the unapplied bytes, for when a link or a disk is the bottleneck. The leaders that have a
+queue share it equally, and each may exceed its share by one write."""
 ESTIMATE_S_MAX: Final = 1.0
-"""Estimates are several times too high while a burst arrives. A write with more time waits to find out."""
+"""A write's estimated wait counts only up to this, because estimates are several times too high while a burst
+arrives. So a write with a longer timeout is queued, and refused only if it really becomes late."""
 
 
 class WriteQueue:
@@ -37,8 +39,8 @@ class WriteQueue:
         self.window_bytes = math.inf
         """A moving average of what is applied in `WORK_S`. Infinite until applying has fallen behind."""
         self.passed_bytes = 0
-        """The size of the exempt writes that have passed. Queued writes of that size may enter a full log
-        too, or exempt writes could keep them waiting for ever."""
+        """The size of the exempt writes that have overtaken the queue. As many bytes of queued writes may
+        enter the log although it is full. Otherwise exempt writes could keep them waiting for ever."""
         self.run_s = 0.0
         """How long a recent write took from leaving the queue to its answer."""
         self._timed: tuple[WriteCall, float] | None = None
@@ -87,7 +89,8 @@ class WriteQueues:
         self.on_refusal: Callable[[WriteCall], None] = lambda call: None
 
     def takes(self, replica: Replica, call: WriteCall) -> bool:
-        """Whether the write must not enter the log now. It then has failed, or will be proposed again."""
+        """Return False if the write may enter the log now. Otherwise take it over: refuse it, or queue it and
+        propose it later."""
         queue, limits, size = self._queue_of(replica), replica.limits, len(call.command)
         if not queue.waiting and queue.log_bytes <= self._log_bytes_max(queue):
             return False
@@ -95,7 +98,8 @@ class WriteQueues:
             queue.passed_bytes += size if queue.waiting else 0
             return False
         call.queued_at = self._host.runtime.now()
-        # An estimate of the wait, only for large writes. Small ones get cheaper as more of them wait.
+        # Estimate the wait only for large writes. Small ones are applied together, so each gets cheaper as
+        # more of them wait.
         round_count = queue.byte_count / max(1, queue.log_bytes, self._log_bytes_max(queue))
         wait_s = round_count * min(queue.run_s or WORK_S, WORK_S) if size > LARGE_BYTES else 0.0
         if len(queue.waiting) >= limits.queue_ops_max or queue.byte_count + size > limits.waiting_bytes_max:
@@ -109,7 +113,9 @@ class WriteQueues:
         return True
 
     def watch(self, leader: Replica) -> None:
-        """Called on each tick for a leader with an apply delay. Without entries, it waits for its disk."""
+        """Begin to limit the log of a leader that has fallen behind in applying. Called on each tick for a
+        leader with an apply delay. If it has no entries to apply, it only waits for its disk, and is not
+        limited."""
         if leader.committed and (queue := self._queue_of(leader)).window_bytes == math.inf:
             queue.window_bytes = 0
 

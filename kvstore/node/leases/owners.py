@@ -67,8 +67,10 @@ async def leases_with_keys_outside(
     deadline: float,
     on_elsewhere: Callable[[Promise[Any]], None] | None = None,
 ) -> list[bytes]:
-    """Returns the leases that have a key in none of the ranges that begin and end at `bounds`. `on_elsewhere`
-    needs leases of one home shard, and gets the search of the other shards.
+    """Returns the leases that have a key in none of the ranges that begin and end at `bounds`.
+
+    If `on_elsewhere` is given, all leases must have the same home shard. It is called with a promise that
+    ends when all other shards have been searched.
 
     Raises: KvError."""
     by_shard: dict[ShardId, list[tuple[bytes, int]]] = {}

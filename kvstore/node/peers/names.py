@@ -38,8 +38,8 @@ class PeerNames(AbstractResolver):
         return self._in_order(host)[0]
 
     def pass_over(self, address: str, first: str) -> None:
-        """Begin later dials with the address behind `first`. One that accepts connections and then fails
-        would otherwise win every race."""
+        """After a failed dial, begin later ones with the address that follows `first`. Otherwise an address
+        that accepts connections and then fails would win every race."""
         self._passed[_host_of(address)] = first
 
     def keep_only(self, addresses: Iterable[str]) -> None:

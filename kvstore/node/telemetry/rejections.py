@@ -21,8 +21,8 @@ class Rejections:
         self._by_minute: dict[int, Counter[tuple[bytes, bytes]]] = {}
 
     def note(self, policy: bytes, subject: bytes) -> None:
-        """`policy` must be empty or that of a stored policy, whose number is bounded. An empty `subject`
-        counts only for the policy."""
+        """Count one rejection. `policy` must be empty or the name of a stored policy, so that the number of
+        counts stays bounded. With an empty `subject`, the rejection counts only for the policy."""
         minute = int(self._now() // 60)
         if (counts := self._by_minute.get(minute)) is None:
             counts = Counter()

@@ -26,8 +26,11 @@ class Part(NamedTuple):
 def closure(
     least: Mapping[ShardId, int], committed: Iterable[bytes], commits: Mapping[ShardId, Sequence[Commit]]
 ) -> tuple[dict[ShardId, Part], set[bytes]]:
-    """Returns the smallest cut that has the revisions `least` and the transactions `committed`, and the ids
-    of the transactions that it takes. In each shard it reaches up to the votes of those."""
+    """Returns the smallest cut that reaches the revisions `least` and includes the transactions `committed`,
+    and the ids of all transactions that it includes.
+
+    In each shard the cut must reach the vote of every included transaction. Raising it that far may include
+    further commits, so this repeats until nothing changes."""
     places, taken = {shard: Place(revision, 0) for shard, revision in least.items()}, set(committed)
     while True:
         taken.update(each.txid for at, own in commits.items() for each in own if _is_within(each, places[at]))

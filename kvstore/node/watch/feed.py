@@ -58,7 +58,9 @@ class LogCursor:
     is_delivering: bool = False
     page: dict[Topic, Events] = field(default_factory=dict)
     lines: defaultdict[Hashable, dict[Event, bytes]] = field(default_factory=lambda: defaultdict(dict))
-    """The page's encoded events, by all else that a line depends on. They are dropped with the page."""
+    """The encoded lines of the page's events, which watches share. The outer key is everything besides the
+    event that a line depends on, such as the encoding and the position. The lines are dropped with the
+    page."""
     page_start: At = 0
     due: dict[Subscription, None] = field(default_factory=dict)
     was_slow: bool = False

@@ -116,7 +116,8 @@ class Watcher:
     hidden: tuple[bytes, ...] = ()
     """The prefixes of keys whose changes are not sent to the client."""
     ahead: dict[ShardId, Ahead] = field(default_factory=dict)
-    """The revisions that the client's scan has shown already, in the shards that have not passed them."""
+    """The revisions to skip, because the client's scan has shown them already (`positions.py`). A shard is
+    removed once the watch has passed them."""
     bucket: int = 0
     is_paused: bool = False
     is_closed: bool = False

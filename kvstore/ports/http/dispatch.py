@@ -244,7 +244,7 @@ class Api:
             self._hosts.check(request)
         except Denied:
             if self._hosts.is_for_all:
-                # A probe's details are not exempt.
+                # The whole target must match, so a probe that asks for details by a query is not exempt.
                 is_exempt = request.target in _PROBES
             else:
                 is_exempt = request.method in ("GET", "HEAD", "OPTIONS") or self._only_reads(exchange)

@@ -199,7 +199,8 @@ async def lease_get(exchange: Exchange, encoded_id: str) -> None:
 async def lease_revoke(exchange: Exchange, encoded_id: str) -> None:
     """Revoke a lease and delete its keys. Answers 202 if some keys are not deleted before the timeout."""
     if exchange.request.headers.get("KV-Holder") == "1":
-        exchange.act.skip()  # Programs end their own leases all day, which would bury the other lines.
+        # Write no audit line. Programs end their own leases all day, which would bury the other lines.
+        exchange.act.skip()
     lease_id = _id_in_path(encoded_id)
     only = api.text_of(exchange.query, "generation")
     pending_shards, clock_ms, replayed = await exchange.service.leases.revoke(exchange, lease_id, only)

@@ -175,11 +175,14 @@ class Directory(msgspec.Struct, frozen=True):
         return self.with_role(ADMIN, dict.fromkeys((*grants, ADMIN))).with_user(name, (*roles, ADMIN), tokens)
 
     def merged(self, source: Directory) -> Directory:
-        """Add the users, roles and tokens of a backup, and take the stricter of the two modes. No user gets
-        other rights than it had, so an own role that differs from the source's is renamed.
+        """Add the users, roles and tokens of a backup, and take the stricter of the two modes.
 
-        Raises: AccessRefused, if the two give a user different rights. Dropping one side's tokens would not
-        do: a certificate holds only the name, and no record tells whether the user has one."""
+        No user may get other rights than it had. So if both sides have a role of the same name with different
+        grants, this side's role is renamed.
+
+        Raises: AccessRefused, if both sides have a user of the same name with different rights. Dropping one
+        side's tokens would not be enough: the user may also have a certificate, which holds only the name,
+        and no record tells whether it has."""
         own = self._beside(source)
         users = source.users | {
             name: User(user.roles, source.users.get(name, user).tokens | user.tokens)

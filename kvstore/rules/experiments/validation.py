@@ -176,7 +176,8 @@ def _check_slips(rule: Rule, at: str) -> None:
             raise field_error(where, " is empty, so every text would meet it: give it a value, or remove it")
         if operator in ORDERS and isinstance(wanted, str) and (mistake := mistake_in(operator, wanted)):
             raise field_error(where, f": {shown(wanted)} {mistake}")
-        # YAML reads 1.5 as a number, though it is a version beside 1.2.3. So is 10115 a code beside "01067".
+        # A number among such texts has probably lost its quotes: YAML reads the version 1.5 as a number
+        # beside "1.2.3", and the postal code 10115 beside "01067".
         for kind, sibling in ((int, _CODE), (float, _VERSION)):
             numbers = [each for each in values if type(each) is kind]
             if numbers and any(isinstance(each, str) and sibling.fullmatch(each) for each in values):

@@ -23,11 +23,13 @@ EVERY_S_MIN: Final = 1
 EVERY_S_MAX: Final = 365 * 86_400
 CRON_CHARS_MAX: Final = 200
 LOOK_BACK_S: Final = 60
-"""A timing that replaces another also gets its own slots of this many past seconds. So two timings that take
-turns during a deploy both get all their slots, and a new nightly job does not run for the last night."""
+"""When a schedule's timing changes, the new timing also gets its slots of this many past seconds.
+
+During a deploy, old and new workers may declare two timings in turns, and both must get all their slots. The
+time is short, so that a new nightly job does not run for the night before."""
 _ODD_ZONES: Final = frozenset({"Australia/LHI", "Australia/Lord_Howe", "NZ-CHAT", "Pacific/Chatham"})
-"""Their clocks do not change by a whole hour at a full hour. If an expression follows the real time there,
-cronsim loses slots or never returns."""
+"""Time zones whose daylight saving does not shift by a whole hour at a full hour. For an expression that
+follows the real time, the library cronsim loses slots there, or never returns."""
 
 _Time = Annotated[int, msgspec.Meta(ge=0, lt=2**37)]
 
@@ -74,12 +76,14 @@ class Timing(msgspec.Struct, frozen=True, omit_defaults=True):
         raise InvalidArgument(f"the cron expression {self.cron!a} matches no day")
 
     def ends(self, after_s: int, until_s: int) -> list[int]:
-        """Return the first and the last slot after one time and up to another, or [] if there is none."""
+        """Return the first and the last slot that are after `after_s` and not after `until_s`, or [] if there
+        is none."""
         if (first_s := self.after(after_s)) > until_s:
             return []
         if self.after(first_s) > until_s:
             return [first_s, first_s]
-        # An outage may have missed millions, so search for the latest time that one of them follows.
+        # An outage may have missed millions of slots. So find the last one by bisection: it follows the
+        # latest time whose next slot is still within the range.
         times = range(first_s, until_s)
         return [first_s, self.after(times[bisect_right(times, until_s, key=self.after) - 1])]
 

@@ -24,7 +24,8 @@ AskCommits = Callable[[ShardId, Place], Awaitable[RangeCommitsAnswer]]
 
 
 class KnownPlaces:
-    """The places that this node's replicas, or else its earlier scans, have seen the shards reach."""
+    """The latest place (a revision and a log index) that each shard is known to have reached, from this
+    node's replicas or from its earlier scans."""
 
     def __init__(self, router: Router) -> None:
         self._router = router
@@ -48,15 +49,16 @@ class Search:
         self._known = places.now()
 
     async def cut_from(self, marks: Mapping[ShardId, Marks]) -> dict[ShardId, Part] | None:
-        """Return the shards that must be read at other revisions than in the first pages, which have these
-        `marks`. After None, read new first pages and call again."""
+        """Given the `marks` of the first pages, return the shards that must be read again, each with its part
+        of the cut. None means that the caller must read new first pages, and call again."""
         if len(marks) == 1:
             return {}
         known = self._known
         self._known = {shard: each.now for shard, each in marks.items()}
         self._places.answered.update(self._known)
         if any(known.get(shard, START) > each.now for shard, each in marks.items()):
-            return None  # That place is from a history which a recovery has replaced.
+            # A shard is behind a place that it had reached, so a recovery has replaced its history.
+            return None
         if all(each.last_commit <= known.get(shard, START) for shard, each in marks.items()):
             return {}
         if not known.keys() >= marks.keys():

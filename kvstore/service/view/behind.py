@@ -11,7 +11,8 @@ from kvstore.types import NodeId
 
 
 def behind(statuses: Statuses, down: Container[NodeId] = ()) -> list[Behind]:
-    """A node that is `down` gains nothing, even if the estimate of what it lacks has shrunk."""
+    """Return the nodes that are behind. A node in `down` never counts as catching up, even if the estimate of
+    what it lacks has shrunk."""
     now, earlier = Counter[NodeId](), Counter[NodeId]()
     for status in statuses.values():
         for lack in status.lacks:

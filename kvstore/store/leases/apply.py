@@ -92,8 +92,11 @@ def _apply_grant(batch: WriteBatch, op: Grant | GrantTo) -> GenerationResult | R
 
 
 def _gives_way(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord) -> bool:
-    """A lease that only an outage keeps alive does not block its id: its client may take it for expired,
-    and grant it again. But etcd's programs expect etcd's refusal, and a restore repeats its grants."""
+    """Whether a new grant of the same id may replace this lease.
+
+    It may if only an outage keeps the lease alive, because its client may take it for expired and grant it
+    again. There are two exceptions: etcd's programs expect etcd's refusal, and a restore repeats its
+    grants."""
     if lease_id.startswith(ETCD_TAG) or batch.restoring.refuses_some:
         return False
     is_due = lease.is_extended or lease.deadline_ms <= batch.clock_ms

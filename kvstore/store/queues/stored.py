@@ -152,7 +152,8 @@ class StoredQueue:
             batch.writes[hold_index.record_key(tag, old_due_ms, item_id, self.hold(item_id))] = None
         if hold is not None:
             batch.writes[hold_index.record_key(tag, hold.due_ms, item_id, hold)] = keys.number(hold.due_ms)
-            # An extended hold keeps `floor_ms` in the past, so an item that comes back may not lower it.
+            # An item that is given back usually wakes the waiting takes by lowering the summary's `floor_ms`.
+            # But a hold that an outage has extended keeps that in the past, so wake them explicitly.
             self._wakes_takes |= not hold.secret
 
     def first_holds(self, count: int) -> list[tuple[int, int]]:

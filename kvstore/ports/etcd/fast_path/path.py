@@ -37,7 +37,8 @@ from kvstore.store.results import OK, Result, require_ok
 DEADLINE_SPREAD_S: Final = 0.05
 """Writes share a command only if their deadlines are this close. The node checks deadlines no more often."""
 COMMAND_BYTES: Final = LARGE_BYTES - 512
-"""With its identity, a command of this size is not large, so it needs no reservation at its leader."""
+"""A command of this size stays below `LARGE_BYTES` even with its identity, so its leader need not reserve
+memory for it."""
 SHARING_SCANS: Final = 16
 """So many equal scans share a query. They are answered in one step."""
 
