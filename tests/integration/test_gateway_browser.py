@@ -42,7 +42,7 @@ def results_at(url, profile):
 
 def test_a_browser_lets_only_the_allowed_origin_read_answers_and_refusals(tmp_path):
     with service("api") as api, service("") as app, service("") as other:
-        config = yaml_under("gateway/callers.md", "CORS")
+        config = yaml_under("gateway/README.md", "CORS")
         config = config.replace("http://api:9000", api.url).replace("https://app.example", app.url)
         with gateway(tmp_path, config) as running:
             app.name = other.name = PAGE.replace("GATEWAY", f"http://127.0.0.1:{running.port}").encode()

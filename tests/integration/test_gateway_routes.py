@@ -1,4 +1,4 @@
-"""Each example of docs/gateway/routes.md does what the page says, before aiohttp services."""
+"""Each example of docs/gateway/README.md does what the page says, before aiohttp services."""
 
 import asyncio
 import re
@@ -19,7 +19,7 @@ from tests.support.web_service import web_service
 
 def example(heading, *services):
     """The file under the heading, with the addresses of `services` in place of its own."""
-    section = (ROOT / "docs/gateway/routes.md").read_text().partition(f"## {heading}\n")[2]
+    section = (ROOT / "docs/gateway/README.md").read_text().partition(f"## {heading}\n")[2]
     urls = iter(each.url for each in services)
     return re.sub(r"https?://[\w-]+:9000", lambda _: next(urls), blocks_of(section)[0].text)
 

@@ -19,7 +19,7 @@ ASKS = "Access-Control-Request-Method: PUT\r\nAccess-Control-Request-Headers: au
 
 
 def example(url):
-    return yaml_under("gateway/callers.md", "CORS").replace("http://api:9000", url)
+    return yaml_under("gateway/README.md", "CORS").replace("http://api:9000", url)
 
 
 async def ask(running, line, origin=APP, more=""):
