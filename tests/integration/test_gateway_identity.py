@@ -29,9 +29,7 @@ def running(api, tmp_path_factory):
     directory = tmp_path_factory.mktemp("identity")
     for name, key in KEYS.items():
         (directory / f"{name}.json").write_text(f'{{"keys": [{RSAAlgorithm.to_jwk(key.public_key())}]}}')
-    config = yaml_under("gateway/README.md", "Scopes, issuers and claims").replace(
-        "http://api:9000", api.url
-    )
+    config = yaml_under("gateway/README.md", "Scopes, issuers and claims").replace("http://api:9000", api.url)
     with gateway(directory, config, KVGATEWAY_PASSPORT_KEYS=PASSPORT_KEYS) as process:
         yield process
 
