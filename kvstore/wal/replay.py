@@ -159,8 +159,10 @@ class ReplayedReplica:
         self.evicted_index = max(self.evicted_index, index)
 
     def close_hole(self, last: int | None, floor: int) -> None:
-        """The damaged record's entries end at `last`, if that is known. They are not missed if the replica
-        has released the entries below `floor`."""
+        """Decide whether a damaged record of entries (`hole`) has harmed the replica.
+
+        `last` is the index of its last entry, or None if that is unknown. The damage is harmless if all its
+        entries are below `floor`, the first entry that the replica still needs."""
         if last is None or not self.index.last < last < floor:
             self.damage = self.damage or self.hole
         elif self.damage is None:
@@ -333,8 +335,10 @@ class Replay:
         return row[0] in (ENTRIES, RELOCATED) and row[6] < self._floors.get(key, 0)
 
     def _skip(self, row: Row, place: BatchLocation) -> None:
-        """Go on after a damaged record that begins with a released entry. If a copy had live entries too,
-        they will be found missing."""
+        """Skip a damaged record whose first entry the replica no longer needs.
+
+        A record of new entries becomes a `hole`, which is judged once it is known where it ends. If a record
+        of relocated entries also had live ones, they will be found missing later."""
         kind, shard, incarnation, _, number, _, first, _ = row
         key = ShardId(shard), Incarnation(incarnation)
         replayed, what = self._replica_of(key), _damaged_record(row, place)

@@ -125,8 +125,9 @@ class Downtime:
             leader.run_clock(now)
         clock_ms, meter = leader.stamp_ms(now), leader.outages
         meter.begin_term(leader.machine, clock_ms, now, host.settings.heartbeat_s)
-        # The short outage of a failover holds up nobody, even if a voter has just restarted. But the last
-        # leader may have logged a long one, and left overdue keys. A returning leader may not see them yet.
+        # An ordinary failover needs no catching up, even if a voter has just restarted. But the previous
+        # leader may have logged a long outage, and failed before it had expired the overdue keys. A leader
+        # that is itself returning may not have applied their deadlines yet, so it assumes that some exist.
         may_be_overdue = leader.shard in self._returning or _may_have_deadline(leader, clock_ms - LONG_MS)
         if any(returning) and (may_be_overdue or meter.is_long(now, host.features)):
             meter.propose(clock_ms, now, host.features)

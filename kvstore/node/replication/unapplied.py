@@ -33,8 +33,8 @@ def fills_log_first(replica: Replica, is_watched: bool) -> bool:
     has committed entries that its log lacks. A majority may need that log at any moment, and receiving an
     entry costs a fraction of applying it.
 
-    One with watches also needs a backlog, because its link may be thin instead. Putting off applying would
-    then only make its watches later."""
+    A replica with watches does so only if it also has a backlog to apply. Without one it is probably behind a
+    thin link, and putting off applying would only delay its watches."""
     lag, core = replica.lag, replica.core
     is_behind = lag.is_lagging and core.last_index < lag.newest_commit and core.leader is not None
     return is_behind and (core.is_sated or not is_watched)

@@ -29,8 +29,10 @@ class Answers:
         """For each shard, the nodes that have named it in some answer."""
 
     def add(self, node: NodeId, ends: Iterable[LogEnd]) -> None:
-        """Replace the node's answer. Each answer since the start covers all that was forgotten, so the
-        earliest end is kept. A later one would keep a busy shard's floor out of reach."""
+        """Replace a node's answer, but keep the earliest end of each log that it has reported.
+
+        Every answer since this node's start covers all that this node can have forgotten. With later ends,
+        the floor of a busy shard would keep rising, and the replica would never reach it."""
         before = self._ends.get(node, {})
         self._ends[node] = {end.shard: _earliest(end, before.get(end.shard, end)) for end in ends}
         for shard in self._ends[node]:
@@ -56,8 +58,10 @@ class Answers:
         return (nodes - {node_of(core.me)} - accounted_for) | self._retirers(shard, core)
 
     def _retirers(self, shard: ShardId, core: Core) -> set[NodeId]:
-        """The voters' nodes that have only the children of a split shard. They have destroyed what the
-        replica may have forgotten, so it takes no part until it is destroyed too."""
+        """The nodes of other voters that have retired this shard, and have only its children.
+
+        They have destroyed the entries that this replica may have forgotten. So the replica waits until it is
+        destroyed too."""
         children = self._shard_map.children_of(shard)
         answers = {node: self._ends.get(node, {}) for node in map(node_of, logged_voters(core))}
         return {node for node, ends in answers.items() if shard not in ends and ends.keys() & children}
@@ -77,7 +81,8 @@ class Answers:
         return {node: _end_of(end) for node, end in self._ends_for(shard, core).items()}
 
     def at_floor(self, shard: ShardId, core: Core) -> list[NodeId]:
-        """The voters whose logs reach the replica's floor. One that waits itself names its own reason."""
+        """The nodes of the voters whose logs reach the replica's floor. Voters that are waiting themselves
+        are left out, because their own nodes report why."""
         ends = self._ends_for(shard, core).items()
         return [node for node, end in ends if _end_of(end) >= core.floor and not end.is_waiting]
 
@@ -98,7 +103,8 @@ def logged_voters(core: Core) -> set[ReplicaId]:
 
 
 def floor_of(floors: dict[NodeId, Floor], vouchers: Collection[NodeId]) -> Floor:
-    """The highest of `floors`. With `vouchers`, the lowest of theirs: each of them would have sufficed."""
+    """Return the highest of `floors`. If some peers vouch for the directory, return the lowest of their
+    floors instead, because any one of them would have been enough to end the wait."""
     if vouchers:
         return min(floors.get(node, NO_FLOOR) for node in vouchers)
     return max(floors.values(), default=NO_FLOOR)

@@ -27,12 +27,14 @@ from kvstore.wire import rollback_messages as messages
 PERIOD_S: Final = 0.5
 """A mark rises at most once in this time, and the peers' marks are logged as often."""
 IDLE_S: Final = 10.0
-"""It rises once in this time while the replicas' logs stand still, so that an old image shows even then."""
+"""While the replicas' logs do not change, the mark still rises once in this time, so that an old image of an
+idle node is recognised too."""
 SLACK: Final = 4
-"""Nodes that fail within so many periods of each other vouch for each other."""
+"""A peer vouches for a directory whose mark is at most this far above the one that the peer has heard. So
+nodes that fail within this many periods of each other can vouch for each other."""
 TORN: Final = 1
-"""A mark may be so much too low without a rollback: bit rot in the log's last batch passes for a torn
-write."""
+"""A directory's mark may be this far below the one that a peer has heard without being an older copy. Bit rot
+in the log's last batch looks like a torn write, so recovery may have dropped the newest mark."""
 FIRST: Final = Mark(0, 0)
 
 
@@ -53,7 +55,8 @@ class Marks:
         self._logged = recovered.marks or MarksRecord(FIRST, place, {}, ())
         self.own = self._logged.own
         self._at_start = self.own if self._logged.place == place else None
-        """None if no peer can vouch: the files are new ones, or the last process had not caught up."""
+        """The mark with which this process started, or None if no peer may vouch for it. That is so if the
+        log's files are not the ones that were last written, or if the previous process had not caught up."""
         if recovered.marks is None and (recovered.damage or recovered.has_lost_track):
             self.begin_lineage(host.runtime.rng.getrandbits(62) + 1)
         self._heard = dict(self._logged.heard)
@@ -111,9 +114,12 @@ class Marks:
             self._host.persist([record], then=lambda: self._on_logged(record, rises))
 
     def _is_rise_due(self) -> bool:
-        """The mark rises with the replicas' logs. After a peer has come or gone it rises beyond the slack
-        even while they are idle, so that an absent peer cannot vouch for a later copy. A node that is alone
-        acknowledges nothing, and keeps the mark that its last peer has heard."""
+        """Whether the mark should rise now.
+
+        It rises whenever the replicas' logs have changed. After a peer has come or gone, it rises by more
+        than `SLACK` even if they have not, so that a peer that has left cannot vouch for a later copy of the
+        directory. It does not rise while the node hears no peer: such a node acknowledges nothing, and its
+        last peer should still be able to vouch for it."""
         company, progress = self._others_heard(self._host.settings.lapse_s), self._progress_of_logs()
         if company != self._company:
             self._company, self._rises_owed = company, SLACK + 1

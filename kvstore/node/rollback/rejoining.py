@@ -202,8 +202,9 @@ class Rejoining:
     def _stop_if_older(self, node: NodeId, heard: Mark, *, is_noted: bool) -> bool:
         """Stop the node, and return True, if the peer has heard more of it than the directory holds.
 
-        A process that was frozen while its copy served must do so before it reads on. A waiting node goes on
-        asking for a moment, so that the peer learns not to await it. `is_noted` says that it has."""
+        A process that takes part in Raft, such as one that was frozen while its copy served, stops at once,
+        before it handles another message. A waiting node first goes on asking for a moment, so that the peer
+        learns that it need not wait for this node. `is_noted` says that the peer has learnt that already."""
         self._told[node] = heard
         if not (self._is_started and is_older(self._marks.own, heard)):
             return False

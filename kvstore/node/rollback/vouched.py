@@ -1,11 +1,13 @@
-"""The operator's *word* that a data directory is to be its node's true one: an empty file `vouched-LINEAGE`.
+"""The file by which an operator declares that a data directory is its node's true one: `vouched-LINEAGE`.
 
-`kvctl node vouch` creates it. The node begins that lineage of its mark, and deletes the file. A copy of the
-directory may have the file too. So only a word that is given to a running process ends that process' wait.
-After one that it finds at its start, the node asks its peers as new files do. Those that have heard the
-word's lineage know that it was used before, and so recognise the copy.
+The file is called the operator's *word*. `kvctl node vouch` creates it, with a random lineage in its name.
+The node begins that lineage of its mark (`marks.py`), and deletes the file.
 
-The file is empty, so that it fits on a full disk, and the node need not be allowed to read it.
+A copy of the directory may contain the file too. So a word ends the wait of a process only if it is given
+while that process runs. If a node finds a word at its start, it still asks its peers. A peer that has heard
+the word's lineage knows that it was used before, and so recognises the copy.
+
+The file is empty, so that it fits on a full disk, and the node needs no permission to read it.
 """
 
 from __future__ import annotations
