@@ -89,16 +89,20 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     }
 
 
-def follow(page: str, demo: Demo, tmp_path: Path, runner: str | None = None, times: int = 1) -> None:
+def follow(
+    page: str, demo: Demo, tmp_path: Path, runner: str | None = None, times: int = 1, part: str | None = None
+) -> None:
     """Run the page's blocks that are not exempt, and those that it leaves to the test file `runner`.
-    Each runs `times` times in a row."""
+    Each runs `times` times in a row. With `part`, only the blocks of that part run."""
+    blocks = [each for each in blocks_of((ROOT / page).read_text()) if part in (None, each.part)]
+    assert blocks, f"{page} has no part {part}"
     sessions = {
         language: Session(command, tmp_path, demo.environment, demo.within)
         for language, command in LANGUAGES.items()
     }
     try:
         sessions["sh"].run((ROOT / "tests/support/pages.sh").read_text())
-        for block in blocks_of((ROOT / page).read_text()):
+        for block in blocks:
             if block.is_exempt and block.notes.get("run by", "") != runner:
                 continue
             if "given" in block.notes:

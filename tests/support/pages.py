@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 ITS_OWN = re.compile(r'("(?:(?:create_)?revision|fence|shard|remaining_ms)":) ?\d+')
 PAGES = sorted([*(ROOT / "docs").rglob("*.md"), *ROOT.glob(".github/*.md"), ROOT / "README.md"])
 _FENCE = re.compile(r"^((?: *<!--[^\n]*-->\n)*)( *)```([^\n]*)\n(.*?)^\2```$", re.MULTILINE | re.DOTALL)
-_NOTE = re.compile(r"<!-- (?:(file|given|not run|run by):? (.+)|(in the background)) -->")
+_NOTE = re.compile(r"<!-- (?:(file|given|not run|run by|afresh):? (.+)|(in the background)) -->")
 _PAGE_RUN_BY = re.compile(r"<!-- page run by (.+) -->")
 _PROMISE = re.compile(r'(?:^|\s)# ([{\["].*)$')
 
@@ -34,13 +34,15 @@ LANGUAGES = {"sh": SHELL, "python": PYTHON}
 @dataclass(frozen=True)
 class Block:
     """A code block. `follows` is the text of the next block, if that is adjacent and has no language.
-    `notes` are the comments before the block, by their kind."""
+    `notes` are the comments before the block, by their kind. `part` is the name in the last `afresh`
+    comment up to this block."""
 
     line: int
     language: str
     text: str
     notes: Mapping[str, str]
     follows: str = ""
+    part: str = "first"
 
     @property
     def is_exempt(self) -> bool:
@@ -56,7 +58,7 @@ def blocks_of(page: str) -> list[Block]:
     """The page's code blocks in order, except those that show the output of the block before them."""
     found: list[Block] = []
     inherited = {"run by": runner[1]} if (runner := _PAGE_RUN_BY.match(page)) else {}
-    end = -1
+    end, part = -1, Block.part
     for match in _FENCE.finditer(page):
         comments, indent, language, text = match.groups()
         text = re.sub(f"^{indent}", "", text, flags=re.MULTILINE)
@@ -65,7 +67,9 @@ def blocks_of(page: str) -> list[Block]:
             found[-1] = replace(found[-1], follows=text)
         else:
             notes = {kind or flag: rest for kind, rest, flag in _NOTE.findall(comments)}
-            found.append(Block(page.count("\n", 0, match.start(2)) + 1, language, text, inherited | notes))
+            part = notes.pop("afresh", part)
+            line = page.count("\n", 0, match.start(2)) + 1
+            found.append(Block(line, language, text, inherited | notes, part=part))
         end = match.end()
     return found
 
