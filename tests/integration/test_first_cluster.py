@@ -1,4 +1,4 @@
-"""docs/operations/start.md leads to three secure machines and a backup, in eight commands.
+"""docs/operations/deploy.md leads to three secure machines and a backup, in eight commands.
 
 Each machine has its own network, /etc, /opt and /var/lib. A stand-in for systemctl runs the installed unit.
 """
@@ -108,7 +108,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 def test_eight_commands_make_a_secure_cluster_that_can_grow(site: Site) -> None:
-    recipe = (ROOT / "docs/operations/start.md").read_text().partition("\n### ")[0]
+    recipe = (ROOT / "docs/operations/deploy.md").read_text().partition("\n### ")[0]
     blocks = [each for each in blocks_of(recipe) if each.is_exempt]
     *shell, program = blocks
     _install, *commands = (line for block in shell for line in block.text.splitlines())
@@ -139,7 +139,7 @@ def test_eight_commands_make_a_secure_cluster_that_can_grow(site: Site) -> None:
     shutil.copytree(site.home(OWN) / "orders/certs", site.home("10.0.0.5") / "certs", ignore=others)
     join = site.run(OWN, "kvctl --context orders node add n4").strip()
     assert " --resp 6379 --etcd 2379 --tls certs --token " in join
-    page = (ROOT / "docs/operations/systemd.md").read_text()
+    page = (ROOT / "docs/operations/resize.md").read_text()
     (block,) = (each for each in blocks_of(page) if "run by" in each.notes)
     script = block.text.partition("\n")[2]  # The machine has /opt/kvstore already.
     shutil.copytree(ROOT / "deploy", site.home("10.0.0.5") / "kvstore/deploy")

@@ -24,6 +24,11 @@ WITH_OWN_NODES = [
     for page in WITH_EXAMPLES
     if page.startswith("docs/operations/") and STARTS_NODES.search((ROOT / page).read_text())
 ]
+PARTS_WITH_OWN_NODES = [
+    (page, part)
+    for page in WITH_OWN_NODES
+    for part in dict.fromkeys(block.part for block in blocks_of((ROOT / page).read_text()))
+]
 IN_THE_DEFAULT_SUITE = {
     "README.md",
     "docs/reference/client.md",
@@ -63,11 +68,16 @@ def test_every_block_of_the_page_does_what_the_page_says(demo: Demo, page: str, 
 
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a network in which the page's ports are free")
-@pytest.mark.parametrize("page", WITH_OWN_NODES)
-def test_the_task_goes_as_its_page_says(environment: dict[str, str], page: str, tmp_path: Path) -> None:  # noqa: F811
+@pytest.mark.parametrize(("page", "part"), PARTS_WITH_OWN_NODES)
+def test_the_task_goes_as_its_page_says(
+    environment: dict[str, str],  # noqa: F811
+    page: str,
+    part: str,
+    tmp_path: Path,
+) -> None:
     variables = environment | {"KVSTORE_TIMEOUTS_FOUNDING_S": "0.5", "KVCTL_TIMEOUT": "30s"}
     with private_network() as within:
-        follow(page, Demo((), within, variables), tmp_path)
+        follow(page, Demo((), within, variables), tmp_path, part=part)
     assert "has no effect" not in "".join(each.read_text() for each in tmp_path.glob("n?.log"))
 
 
@@ -76,4 +86,4 @@ def test_the_task_goes_as_its_page_says(environment: dict[str, str], page: str, 
 def test_the_set_up_of_users_can_run_twice(environment: dict[str, str], tmp_path: Path) -> None:  # noqa: F811
     variables = environment | {"KVSTORE_TIMEOUTS_FOUNDING_S": "0.5", "KVCTL_TIMEOUT": "30s"}
     with private_network() as within:
-        follow("docs/operations/users.md", Demo((), within, variables), tmp_path, times=2)
+        follow("docs/operations/security.md", Demo((), within, variables), tmp_path, times=2, part="users")

@@ -1,4 +1,4 @@
-"""The operator's procedures, as docs/operations/repair.md and lost_majority.md describe them."""
+"""The operator's procedures, as docs/operations/repair.md describes them."""
 
 from __future__ import annotations
 

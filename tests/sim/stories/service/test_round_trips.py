@@ -1,4 +1,4 @@
-"""Holds the table of round trips in docs/operations/networks.md, and its advice to keep the defaults."""
+"""Holds the table of round trips in docs/operations/production.md, and its advice to keep the defaults."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from tests.sim.stages.script import N1, N2, N3, Script
 
-PAGE = Path(__file__).parents[4] / "docs/operations/networks.md"
+PAGE = Path(__file__).parents[4] / "docs/operations/production.md"
 
 
 def spread(round_trip_s: float) -> Script:
