@@ -1,6 +1,6 @@
 # Three nodes on one machine. `docker compose up -d` (older installations: `docker-compose`), then http://127.0.0.1:7401/v1/cluster
 # The data is in volumes: `down` keeps it, `down --volumes` deletes it. Never delete the volumes of only some nodes.
-# Each container uses one core. For more, set KVSTORED_OPTIONS="--cores 2" (docs/operations/containers.md).
+# Each container uses one core. For more, set KVSTORED_OPTIONS="--cores 2" (docs/operations/deploy.md#docker-compose).
 x-node: &node
   image: ${KVSTORE_IMAGE:-kvstore:latest}
   restart: unless-stopped
@@ -62,7 +62,7 @@ services:
       test: ["CMD", "python", "-c", "import socket; socket.create_connection(('127.0.0.1', 9000), 3)"]
 
   # Records every change, so that any moment can be restored: `docker compose --profile archive up -d`, then
-  # `docker compose exec archive kvctl backup inspect /data/archive` (docs/operations/undo.md).
+  # `docker compose exec archive kvctl backup inspect /data/archive` (docs/operations/backup.md#undo-a-mistake).
   archive:
     image: ${KVSTORE_IMAGE:-kvstore:latest}
     profiles: ["archive"]

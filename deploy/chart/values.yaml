@@ -14,7 +14,7 @@ store:
   founders: 3                # pods that found the cluster together; never changes
   replication: 3             # copies of each shard at the founding; odd, at most `founders`
   shards: auto               # or a power of two. Later, `kvctl cluster set` changes shards and replication
-  cores: 1                   # for each pod, up to 16; raise `resources` with it (docs/operations/cores.md)
+  cores: 1                   # for each pod, up to 16; raise `resources` with it (docs/operations/resize.md)
   etcd: false                # open port 2379 for etcd's clients (docs/guides/etcd.md)
   redis: false               # open port 6379 for Redis' clients (docs/reference/redis.md)
   settings:                  # the other sections of cluster.yaml

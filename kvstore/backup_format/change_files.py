@@ -2,7 +2,7 @@
 
 It consists of blocks (`blocks.py`) of one row each: `[0, Header]`, then `[1, item]`, `[2, item]` and so on.
 A finished file ends with a cut and a trailer. The trailer has a fixed size, and holds the times of the first
-and the last cut, so that a listing need not read the file. `docs/internals/archive.md` has the bytes.
+and the last cut, so that a listing need not read the file. `docs/internals/data_on_disk.md` has the bytes.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The stream repeats `Leases`* `Records`? `Keys`* `Cut`. Apply the items in order 
 `Cut` the result is a consistent copy of the cluster, and between two cuts it is not. A consumer that resumes
 from a cut's position must drop what it got after that cut, or apply the new items over it.
 
-`docs/internals/change_stream.md` explains the mechanism.
+`store/stream/__init__.py` explains the mechanism.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Golden bytes of a file of changes (`docs/internals/archive.md`).
+"""Golden bytes of a file of changes (`docs/internals/data_on_disk.md#archives`).
 
 If a golden line changes, existing archives would be misread: keep reading the old form.
 KV_REWRITE_GOLDEN=1 rewrites the file.

@@ -8,13 +8,16 @@ from kvstore.base.http.server import HttpLimits
 from tests.reference.markdown import duration, link, number, page, paragraph, size, table
 
 INTRODUCTION = """The limits that a program or an operator can meet. Where a row names a
-[setting](settings.md), the value is its default, and you can [change it](../operations/configure.md).
+[setting](settings.md), the value is its default, and you can
+[change it](../operations/deploy.md#change-a-setting).
 The other limits are fixed. On the Redis port, an error usually names the limit.
 Numbers like 413 are [statuses of HTTP](errors.md). A request that is refused for a limit changes nothing."""
 
 TOO_LARGE, INVALID, OVERLOADED = "413 `too-large`", "400 `invalid-argument`", "429 `overloaded`"
-CROWDED = "[one is dropped](operations.md#leaks), or the new one gets 503"
-RESERVE = "[a reserve](operations.md#leaks), then 429"
+CROWDED = (
+    "[one is dropped](../operations/troubleshoot.md#leaked-connections-and-watches), or the new one gets 503"
+)
+RESERVE = "[a reserve](../operations/troubleshoot.md#leaked-connections-and-watches), then 429"
 ENDED = "the call ends with status 14"
 REFUSED = "an error"
 
@@ -100,7 +103,7 @@ GROUPS = {
         (
             "stored values that a write reads before the node serves others; it may replace any amount",
             "store.slices:SLICE_BYTES",
-            "it goes on in the next [slice](../internals/slices.md)",
+            "it goes on in the next [slice](../internals/flow_control.md#slices)",
         ),
         ("history of a shard, in revisions", "history.revisions", "410 `compacted`"),
         ("history of a shard, in time", "history.minutes", "410 `compacted`"),

@@ -9,8 +9,8 @@ from tests.support.api_node import ApiNode
 
 INTRODUCTION = """A node exports these metrics for Prometheus at `/metrics` of its client port, and
 the gateway at `/metrics` of its admin address. Both add the standard `process_…` metrics. Each node counts
-only its own work; [with several cores](../operations/cores.md), every series has the label `node`.
-A histogram has the series `_bucket`, `_sum` and `_count`.
+only its own work; [with several cores](../operations/resize.md#use-several-cores), every series has the
+label `node`. A histogram has the series `_bucket`, `_sum` and `_count`.
 [Monitor a cluster](../operations/monitor.md) says what to alert on."""
 GROUPS = {
     "Requests": "kv_http_ kv_requests_ kv_request_budget_ kv_lock_ kv_waiting_ kv_tls_ kv_largest_",

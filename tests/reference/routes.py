@@ -10,19 +10,19 @@ INTRODUCTION = """Every operation of the HTTP API. Any node serves all of them o
 and bodies."""
 GROUPS = (
     ("Keys and transactions", "http.md", "/v1/kv /v1/deletion /v1/batch /v1/requests /v1/txn"),
-    ("Watches, leases and locks", "http_coordination.md", "/v1/watch /v1/leases /v1/locks /v1/elections"),
-    ("Work queues", "http_queues.md", "/v1/queues /v1/schedules"),
+    ("Watches, leases and locks", "http.md#watches", "/v1/watch /v1/leases /v1/locks /v1/elections"),
+    ("Work queues", "http.md#work-queues", "/v1/queues /v1/schedules"),
     ("Rate limits", "../limiter/reference.md#over-http", "/v1/limits"),
     ("Shared caches", "../caches/reference.md#over-http", "/v1/caches"),
     ("Flags and experiments", "../flags/reference.md#over-http", "/v1/exp /ofrep"),
-    ("Nodes and shards", "http_cluster.md", "/v1/cluster /v1/nodes /v1/shards /v1/routes /v1/keys"),
+    ("Nodes and shards", "http.md#the-cluster", "/v1/cluster /v1/nodes /v1/shards /v1/routes /v1/keys"),
     (
         "Backups and imports",
-        "../internals/client_protocols.md#backups",
+        "../internals/ports.md#backups",
         "/v1/backup /v1/restore /v1/etcd /v1/changes /v1/followers /v1/mirror",
     ),
-    ("Redis' keys", "../internals/client_protocols.md#redis-keys", "/v1/redis"),
-    ("Users and roles", "http_cluster.md#users", "/v1/auth /v1/users /v1/roles"),
+    ("Redis' keys", "../internals/ports.md#redis-keys", "/v1/redis"),
+    ("Users and roles", "http.md#users", "/v1/auth /v1/users /v1/roles"),
     ("Health, metrics and the console", "../operations/monitor.md", "/"),
 )
 """A heading, the page that explains its routes, and the beginnings of their paths. The first match counts."""

@@ -29,7 +29,7 @@ from tests.reference.markdown import (
 from tests.reference.source import attribute_texts, definition_of
 
 INTRODUCTION = """Every setting of a node and of the gateway, with its default and the values that it takes.
-[Change a setting](../operations/configure.md) says how to apply one to a running cluster, and
+[Change a setting](../operations/deploy.md#change-a-setting) says how to apply one to a running cluster, and
 [Limits](limits.md) what happens to a request beyond a limit."""
 NODE = """All nodes get the same file, which `kvctl init` writes. `limits.key_bytes_max` is the entry
 `key_bytes_max` of the section `limits`. Write sizes and times as plain numbers, in the unit that the name

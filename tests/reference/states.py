@@ -3,8 +3,9 @@
 from tests.reference.markdown import bullets, page, paragraph, table
 from tests.sim.states.table import KINDS, OK, STATES
 
-INTRODUCTION = """What a program sees while the store has [no majority](../operations/lost_majority.md), is
-[full](../operations/disks.md), [over a quota](../operations/quotas.md) or overloaded with writes, is a
+INTRODUCTION = """What a program sees while the store has
+[no majority](../operations/repair.md#recover-from-a-lost-majority), is
+[full](../operations/disks.md), [over a quota](../operations/tenants.md) or overloaded with writes, is a
 [standby](../operations/standby.md), or has been closed or replaced by a switchover. ✓ means that it works.
 When the state ends, everything works again without a restart."""
 NOTES = (

@@ -58,7 +58,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, help="run seeds from FIRST on for this long instead")
     parser.add_argument("--seed", type=int, help="one seed, with its trace on stdout")
     parser.add_argument(
-        "--raft-trace", metavar="FILE", help="with --seed: every Raft event, as docs/internals/trace.md"
+        "--raft-trace", metavar="FILE", help="with --seed: every Raft event, as docs/internals/raft.md"
     )
     parser.add_argument("--no-invariants", action="store_true", help="only client histories and state hashes")
     parser.add_argument("--fault-s", type=float, default=FAULT_PHASE_S, help="simulated seconds of faults")

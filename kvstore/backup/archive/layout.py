@@ -7,7 +7,7 @@
         open/               the file and the backup that are being written, as `changes-N` and `full-N`
 
 There is no index file, so a partial copy still restores the moments whose files it has. The directory may be
-read while the archiver runs. `docs/internals/archive.md` explains the rules.
+read while the archiver runs. `docs/internals/data_on_disk.md#archives` explains the rules.
 """
 
 from __future__ import annotations

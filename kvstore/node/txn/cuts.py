@@ -3,7 +3,7 @@ that the transaction has read or overwritten.
 
 Shards commit transactions in different orders, so under steady load every choice of one revision per shard
 may include only half of some transaction. A cut therefore adds single later revisions: the missing parts of
-the transactions that it includes in another shard. `docs/internals/cuts.md` has the proof.
+the transactions that it includes in another shard. `docs/internals/transactions.md#cuts` has the proof.
 """
 
 from __future__ import annotations

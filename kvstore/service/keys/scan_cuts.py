@@ -1,6 +1,6 @@
 """Makes the first pages of a scan into a cut (`node/txn/cuts.py`), without delaying any writer.
 
-It takes the three rounds of `docs/internals/cuts.md`, but usually only the second costs anything:
+It takes the three rounds of `docs/internals/transactions.md`, but usually only the second costs anything:
 
 1. The places that this node knows the shards to have passed, without asking.
 2. The first pages. If no shard has committed a transaction across shards since then, they are the cut.

@@ -118,7 +118,7 @@ class Outcome(msgspec.Struct):
 
 class Scenario:
     """`fault_s`: seconds of clients and faults together, before the healing. `raft_trace` receives a line for
-    every Raft event of all nodes (docs/internals/trace.md). With `tablets_root`, tablets use RocksDB in that
+    every Raft event of all nodes (docs/internals/raft.md). With `tablets_root`, tablets use RocksDB in that
     real directory (`real_tablets.py`).
 
     `failures` is for the verdicts of checks. All else that fails a seed, such as an exception, goes to

@@ -1,4 +1,4 @@
-"""A trace of a simulated cluster, replayed from its lines alone (docs/internals/trace.md)."""
+"""A trace of a simulated cluster, replayed from its lines alone (docs/internals/raft.md#the-trace)."""
 
 from __future__ import annotations
 
