@@ -39,7 +39,8 @@ KINDS = [
     ),
     ADDS := Kind("writes that add keys, bytes or items", (DOWN, FULL, QUOTA, BUSY, SHUT, SHUT, SHUT)),
     MOVES := Kind(
-        "Redis' moves and deliveries, which have [margins](../operations/tenants.md#redis-workers-at-a-full-quota-or-disk)",
+        "Redis' moves and deliveries, which have "
+        "[margins](../operations/tenants.md#redis-workers-at-a-full-quota-or-disk)",
         (DOWN, OK, QUOTA, BUSY, SHUT, SHUT, SHUT),
     ),
     CLAIMS := Kind(
