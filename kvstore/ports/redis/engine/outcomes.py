@@ -34,7 +34,7 @@ class Unfinished(Struct, frozen=True):
     """FLUSHDB has deleted only some of the keys. The shard's leader deletes the rest in the background."""
 
 
-type Outcome = "Reply | Blocked | Unfinished"
+type Outcome = Reply | Blocked | Unfinished
 
 
 def finish[T](work: Work[T]) -> T:

@@ -58,7 +58,7 @@ class Push(Struct, frozen=True):
 
 
 type _Simple = Status | Error | Double | Verbatim | NullArray
-type Reply = "bytes | int | _Simple | Encoded | Sequence[Reply] | Map | Pairs | Set | Push | None"
+type Reply = bytes | int | _Simple | Encoded | Sequence[Reply] | Map | Pairs | Set | Push | None
 
 OK: Final = Status(b"OK")
 NULL_ARRAY: Final = NullArray()
