@@ -10,6 +10,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from kvstore.base.http.messages import Response
+from kvstore.node.features import SUPPORTED
 from kvstore.store.kv.queries import Get
 from kvstore.types import ShardId, node_of
 
@@ -33,6 +34,12 @@ class Idle:
         self.failures: list[str] = []
         self._keys = {shard: self.cluster.key_in(shard, "idle-") for shard in self.cluster.shard_map.shards}
         self._kept: set[ShardId] = set()
+        self._to_upgrade = [
+            name for name, each in self.cluster.machines.items() if each.supported < SUPPORTED
+        ]
+        self._stopped: set[ShardId] = set()
+        """The shards of which the upgrade has stopped every replica. Their clocks stood still, so their keys
+        may end late."""
 
     def begin(self) -> None:
         for shard, key in self._keys.items():
@@ -50,7 +57,7 @@ class Idle:
         self.cluster.request(name, "PUT", f"/v1/kv/{key}?ttl={TTL_S}s", {"KV-Timeout": "1s"}, b"1", done)
 
     def _turn(self) -> None:
-        self._excuse_stopped_shards()
+        self._note_stopped_shards()
         for shard in self._keys:
             leader = self.cluster.leader_of(shard)
             if leader is not None:
@@ -65,15 +72,26 @@ class Idle:
         replicas = (process.node.host.replicas.get(shard) for process in self.cluster.processes.values())
         return any(replica is not None and replica.machine.query(query) is not None for replica in replicas)
 
-    def _excuse_stopped_shards(self) -> None:
-        """An upgrade may still be restarting nodes. A shard's clock stops while its only replica is down."""
-        self._kept &= {shard for each in self.cluster.processes.values() for shard in each.node.host.replicas}
+    def _note_stopped_shards(self) -> None:
+        processes = self.cluster.processes
+        if any(name not in processes or not processes[name].node.is_ready for name in self._to_upgrade):
+            running = {shard for each in processes.values() for shard in each.node.host.replicas}
+            self._stopped |= self._kept - running
+
+    def _has_caught_up(self, shard: ShardId) -> bool:
+        """Whether the shard has a leader that has applied the entries of earlier terms."""
+        leader = self.cluster.leader_of(shard)
+        if leader is None:
+            return False
+        replica = leader.node.host.replicas[shard]
+        return replica.core.has_committed_in_term and replica.machine.applied >= replica.core.commit
 
     def _look_early(self) -> None:
-        self._excuse_stopped_shards()
-        gone = [shard for shard in sorted(self._kept) if not self._is_there(shard)]
+        self._note_stopped_shards()
+        unseen = {shard for shard in self._stopped if not self._has_caught_up(shard)}
+        gone = [shard for shard in sorted(self._kept - unseen) if not self._is_there(shard)]
         self.failures += [f"life of a key in idle shard {shard} ended too soon" for shard in gone]
 
     def check(self) -> list[str]:
-        left = [shard for shard in sorted(self._kept) if self._is_there(shard)]
+        left = [shard for shard in sorted(self._kept - self._stopped) if self._is_there(shard)]
         return self.failures + [f"life of a key in idle shard {shard} did not end in time" for shard in left]

@@ -27,9 +27,11 @@ class Membership:
         self._left: dict[tuple[ShardId, ReplicaId], tuple[int, Configuration]] = {}
         """For each former member: the first configuration without it, and that configuration's index."""
         self._voted: set[tuple[ShardId, ReplicaId]] = set()
-        self._demoted: set[tuple[ShardId, ReplicaId]] = set()
-        """Only faults demote voters. The balancer then plans without them, and cannot know that a fault gives
-        them their votes back."""
+        self._demoted: dict[ShardId, set[ReplicaId]] = {}
+        """The voters that have been demoted, which only faults do."""
+        self._planned_out: dict[tuple[ShardId, ReplicaId], int] = {}
+        """For a demoted voter: the fewest desired nodes that the balancer has named without it. The balancer
+        cannot know that a fault gives the vote back, and the leader then removes the voter as ordered."""
         self._durable: dict[tuple[ShardId, ReplicaId], LogIndex] = {}
         """The highest commit index that each replica has had on disk."""
         self._complete_at: dict[ShardId, float] = {}
@@ -52,6 +54,7 @@ class Membership:
         replication = process.node.cluster_map.settings.replication
         self._believed_at[replication] = self._cluster.world.now
         self._durable[key] = max(core.durable_commit, self._durable.get(key, LogIndex(0)))
+        self._note_plan(process, replica.shard)
         if machine.applied != core.applied_index or machine.applied == 0:
             return  # the tablet of a snapshot is in place before its record is synced
         if machine.configuration == core.configuration == Configuration():
@@ -68,6 +71,13 @@ class Membership:
             replication,
             len(process.node.router.desired_nodes.get(replica.shard, known.voters)),
         )
+
+    def _note_plan(self, process: Process, shard: ShardId) -> None:
+        for voter in self._demoted.get(shard, ()):
+            desired = process.node.replication.desired_nodes(shard)
+            if desired and node_of(voter) not in desired:
+                fewest = self._planned_out.get((shard, voter), len(desired))
+                self._planned_out[shard, voter] = min(fewest, len(desired))
 
     def _follow(
         self, replica: Replica, configuration: Configuration, replication: int, desired_count: int
@@ -90,14 +100,12 @@ class Membership:
         may_double = len(before.voters) == 1 or {*configuration.voters} == {*before.voters}
         if _doubled_count(configuration) and not may_double:
             raise InvariantViolated(f"a machine has two votes in shard {shard}: {configuration.voters}")
-        self._demoted.update((shard, each) for each in configuration.learners if each in before.voters)
-        gone = {each for each in before.voters if (shard, each) not in self._demoted} - {
-            *configuration.members()
-        }
+        self._demoted.setdefault(shard, set()).update({*configuration.learners} & {*before.voters})
         had = len(before.voters) - _doubled_count(before)
         wanted = min(had, *(factor for factor, at in self._believed_at.items() if at >= since))
-        if gone and len(configuration.voters) < wanted:
-            raise InvariantViolated(f"{min(gone)} has left shard {shard}, and nobody votes in its place")
+        for gone in sorted({*before.voters} - {*configuration.members()}):
+            if len(configuration.voters) < min(wanted, self._planned_out.get((shard, gone), wanted)):
+                raise InvariantViolated(f"{gone} has left shard {shard}, and nobody votes in its place")
 
     def _check_newcomers(
         self, shard: ShardId, index: int, before: Configuration, configuration: Configuration
