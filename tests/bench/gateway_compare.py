@@ -106,7 +106,7 @@ def start_all(directory: Path, stack: ExitStack) -> dict[str, Running]:
     jwk = json.loads(RSAAlgorithm.to_jwk(key.public_key())) | {"kid": "a"}
     (directory / "jwks.json").write_text(json.dumps({"keys": [jwk]}))
     claims = {"iss": "id", "aud": "api", "sub": "ann", "exp": time.time() + 86_400}
-    token = jwt.encode(claims, key, "RS256", {"kid": "a"})
+    token = jwt.encode(claims, jwt.Key.load(key, "RS256"), headers={"kid": "a"})
     (directory / "gateway.yaml").write_text(
         f"listen: 127.0.0.1:{ours}\nadmin: 127.0.0.1:{admin}\n"
         "jwt: {keys: jwks.json, issuer: id, audience: api}\n"

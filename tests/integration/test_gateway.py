@@ -142,11 +142,11 @@ def test_keys_come_from_a_url(tmp_path):
         config += f"jwt: {{keys: '{api.url}/jwks', algorithms: [ES256], issuer: id, audience: api}}\n"
         with gateway(tmp_path, config) as running:
             claims = {"sub": "ann", "iss": "id", "aud": "api", "exp": time.time() + 60}
-            token = jwt.encode(claims, key, "ES256", {"kid": "a"})
+            token = jwt.encode(claims, jwt.Key.load(key, "ES256"), headers={"kid": "a"})
             assert running.ask("/", Authorization=f"Bearer {token}") == (200, b"api")
             assert running.ask("/")[0] == 401
             api.jwks = json.dumps({"keys": [jwk | {"kid": "rotated"}]}).encode()
-            token = jwt.encode(claims, key, "ES256", {"kid": "rotated"})
+            token = jwt.encode(claims, jwt.Key.load(key, "ES256"), headers={"kid": "rotated"})
             assert running.ask("/", Authorization=f"Bearer {token}") == (200, b"api")
 
 

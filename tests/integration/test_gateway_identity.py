@@ -38,7 +38,8 @@ def running(api, tmp_path_factory):
 
 def bearer(signer="id", **claims):
     usual = {"sub": "ann", "iss": f"https://{signer}.example", "aud": "api", "exp": time.time() + 600}
-    return {"Authorization": f"Bearer {jwt.encode(usual | claims, KEYS[signer], 'RS256')}"}
+    token = jwt.encode(usual | claims, jwt.Key.load(KEYS[signer], "RS256"))
+    return {"Authorization": f"Bearer {token}"}
 
 
 @pytest.mark.slow

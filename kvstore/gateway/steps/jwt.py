@@ -141,7 +141,7 @@ class JwtVerifier:
             try:
                 return jwt.decode(
                     token,
-                    key.material,
+                    jwt.Key.load(key.material, algorithm),
                     algorithms=key.algorithms,
                     options={
                         "require": ["exp"],

@@ -17,6 +17,7 @@ from tests.support.gateway import backend, gateway, to
 from tests.support.http_socket import get, status_of
 
 SECRET = b"s" * 48
+SIGNER = jwt.Key.load(SECRET, "HS256")
 ANN = {"iss": "id", "aud": "api", "sub": "ann"}
 
 
@@ -27,7 +28,7 @@ async def guarded(route):
     verifier.set_keys(json.dumps({"keys": [{"kty": "oct", "k": urlsafe_b64encode(SECRET).decode()}]}))
 
     async def ask(**claims):
-        token = jwt.encode({**ANN, "exp": time.time() + 600, **claims}, SECRET)
+        token = jwt.encode({**ANN, "exp": time.time() + 600, **claims}, SIGNER)
         fields = f"Authorization: Bearer {token}\r\nX-Passport: forged\r\nConnection: close\r\n"
         return status_of(await running.exchange(get("/", fields.encode())))
 
@@ -95,7 +96,7 @@ def verify(settings, **claims):
     section = f"jwt: {{keys: k, issuer: id, audience: api, algorithms: [HS256], {settings}}}"
     keys = json.dumps({"keys": [{"kty": "oct", "k": urlsafe_b64encode(SECRET).decode()}]})
     verifier = JwtKeys(None, None, None).configure(parse(to("http://b") + section, "f", {}).jwt, keys)
-    return verifier.verify(jwt.encode({**ANN, "exp": 100, **claims}, SECRET), 0)
+    return verifier.verify(jwt.encode({**ANN, "exp": 100, **claims}, SIGNER), 0)
 
 
 @pytest.mark.parametrize(

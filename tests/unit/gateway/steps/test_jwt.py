@@ -43,7 +43,8 @@ JWKS = json.dumps(
 
 def token(claims=None, key=RSA_KEY, algorithm="RS256", kid="r1", **changed):
     whole = {name: value for name, value in ((claims or CLAIMS) | changed).items() if value is not None}
-    return jwt.encode(whole, key, algorithm=algorithm, headers={"kid": kid} if kid else {})
+    signer = None if key is None else jwt.Key.load(key, algorithm)
+    return jwt.encode(whole, signer, algorithm=algorithm, headers={"kid": kid} if kid else {})
 
 
 @pytest.fixture
