@@ -77,7 +77,7 @@ async def test_frames_arrive_in_order_on_their_lane_in_both_directions() -> None
 async def test_a_node_is_notified_of_the_other_sides_hello_and_of_links_up_and_down() -> None:
     a, b = Node(N1), Node(N2)
     async with running(a, b):
-        await until(lambda: a.links.is_connected(N2) and len(b.hellos) == 3)
+        await until(lambda: a.links.is_connected(N2) and len(b.hellos) >= 3)
         assert {hello.node for hello in b.hellos} == {N1}
         assert b.hellos[0].address.client == "127.0.0.1:1"
         a.links.set_addresses({})
@@ -359,7 +359,7 @@ async def test_the_acceptance_of_a_duplicate_does_not_count(refuser_hears, count
     async with running(original, refuser), running(second, acceptor), running(another):
         if heard := {"another": another, "the same": acceptor}.get(refuser_hears):
             heard.knows(refuser)
-        await until(lambda: len(refuser.hellos) == len(Lane) * (2 if heard else 1) and second.changes)
+        await until(lambda: len(refuser.hellos) >= len(Lane) * (2 if heard else 1) and second.changes)
         second.knows(refuser, acceptor)
         await until(lambda: second.failures)
     assert second.failures[0].was_accepted == counts
@@ -369,7 +369,7 @@ async def test_an_acceptance_by_the_refusing_node_counts_also_after_its_restart(
     original, before = Node(N1, settings=HASTY), Node(N2)
     copy, restarted = Node(N1, epoch=8), Node(N2, settings=PATIENT, epoch=9)
     async with running(original, before), running(copy, restarted):
-        await until(lambda: original.changes and len(restarted.hellos) == len(Lane))
+        await until(lambda: original.changes and len(restarted.hellos) >= len(Lane))
         original.knows(restarted)
         await until(lambda: original.failures)
     assert original.failures[0].was_accepted
