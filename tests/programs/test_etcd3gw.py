@@ -1,6 +1,13 @@
 """OpenStack's client, which speaks JSON to one address."""
 
-import etcd3gw
+import sys
+
+import pytest
+
+with pytest.MonkeyPatch.context() as patch:
+    # etcd3gw imports eventlet if it is installed, and eventlet then warns at every fork of this process.
+    patch.setitem(sys.modules, "eventlet", None)
+    import etcd3gw
 
 
 def test_etcd3gw_keeps_keys_leases_locks_and_watches(store):

@@ -6,9 +6,14 @@ import signal
 import traceback
 from unittest.mock import patch
 
+import pytest
+
 from kvstore.base import forks
 
 CHILD_S_MAX = 20
+
+forks_with_threads = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+"""For a test that forks while threads run, as the programs of our users do."""
 
 
 def fork_without_hooks():

@@ -26,9 +26,11 @@ from kvstore.apps import (
 )
 from kvstore.apps.flags import experiments
 from kvstore.client import AsyncClient, Client, LeaseNotFound, Unavailable
-from tests.support.forks import fork_without_hooks, in_child
+from tests.support.forks import fork_without_hooks, forks_with_threads, in_child
 from tests.support.live_cluster import LiveCluster, problem
 from tests.support.processes import until
+
+pytestmark = forks_with_threads
 
 
 @pytest.fixture

@@ -30,6 +30,7 @@ from kvstore.client import (
 )
 from kvstore.client.op import Operation
 from kvstore.client.transport.plan import _Execution
+from tests.support.forks import forks_with_threads
 from tests.support.live_cluster import Answer, Drop, LiveCluster, Seen, problem
 
 
@@ -434,6 +435,7 @@ def test_threads_share_one_client(cluster: LiveCluster) -> None:
     assert len(identities) == len(writes)
 
 
+@forks_with_threads
 def test_a_forked_child_takes_a_session_of_its_own(cluster: LiveCluster) -> None:
     with Client(*cluster.endpoints) as client:
         client.put("a", "1")
@@ -452,6 +454,7 @@ def test_a_forked_child_takes_a_session_of_its_own(cluster: LiveCluster) -> None
 
 
 @pytest.mark.slow
+@forks_with_threads
 def test_a_signals_handler_may_use_the_client_that_it_interrupts(
     cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

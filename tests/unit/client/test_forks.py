@@ -11,7 +11,10 @@ from queue import SimpleQueue
 import pytest
 
 from kvstore.client import AsyncClient, Client, LockLost, Put, Unavailable
+from tests.support.forks import forks_with_threads
 from tests.support.live_cluster import LiveCluster
+
+pytestmark = forks_with_threads
 
 
 @pytest.fixture

@@ -25,6 +25,7 @@ from kvstore.client import (
 )
 from kvstore.client.queues import Retries
 from tests.support.either_client import cluster, kv, loop_over  # noqa: F401
+from tests.support.forks import forks_with_threads
 from tests.support.live_cluster import problem
 from tests.support.processes import until
 
@@ -179,6 +180,7 @@ def test_work_raises_an_error_that_will_not_pass_and_ends_at_close(kv, cluster):
     assert working.result() is None
 
 
+@forks_with_threads
 def test_a_child_that_a_job_forks_has_the_programs_own_handler_of_sigterm(cluster):
     def state():
         return signal.getsignal(signal.SIGTERM), signal.pthread_sigmask(signal.SIG_BLOCK, [])

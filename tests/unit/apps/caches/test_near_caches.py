@@ -13,6 +13,7 @@ import pytest
 from kvstore.apps import AsyncNearCache, NearCache
 from kvstore.apps.caches import near as near_caches
 from kvstore.client import AsyncClient, Client, InvalidArgument, Progress, Unavailable
+from tests.support.forks import forks_with_threads
 from tests.support.live_cluster import LiveCluster, problem
 from tests.support.processes import until
 
@@ -253,6 +254,7 @@ def test_its_thread_ends_with_it_or_with_the_client(cluster, closes_client):
     assert not thread.is_alive()
 
 
+@forks_with_threads
 def test_a_forked_child_follows_by_itself(cluster, other):
     other.put("cfg/a", "1")
     with Client(*cluster.endpoints) as kv:

@@ -12,7 +12,7 @@ from kvstore.apps.django import cache as backend
 from kvstore.apps.django.cache import KvCache
 from kvstore.base.config import Limits
 from kvstore.client import Client, OutOfRange, QuotaExceeded, TooLarge, Unavailable
-from tests.support.forks import in_child
+from tests.support.forks import forks_with_threads, in_child
 from tests.support.interception import Drop
 from tests.support.live_cluster import LiveCluster
 
@@ -196,6 +196,7 @@ def test_a_value_that_cannot_be_loaded_raises_one_kind_of_error(cache, kv, store
         cache.get("key")
 
 
+@forks_with_threads
 def test_backends_share_one_client_that_outlasts_close_loops_and_forks(cache, clients):
     cache.set("count", 0)
     [first] = clients

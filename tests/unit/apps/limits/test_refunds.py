@@ -11,6 +11,7 @@ from kvstore.base import forks
 from kvstore.client import AsyncClient, Client
 from kvstore.client.steps import BLOCKING, run
 from tests.support.either_client import Awaiting, cluster, kv  # noqa: F401
+from tests.support.forks import forks_with_threads
 from tests.support.processes import until
 
 POLICY = {"by": "user", "rate": "10000/hour", "prefetch": 0.2}
@@ -87,7 +88,7 @@ def test_a_policy_that_counts_anew_gets_no_refund(worker, cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@forks_with_threads
 @pytest.mark.parametrize("kv", [Client], indirect=True)
 def test_a_forked_child_refunds_nothing_of_its_parent(worker, kv):
     surviving = worker.limiter._refund(BLOCKING, forks.process())  # as a greenlet would

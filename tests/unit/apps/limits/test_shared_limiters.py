@@ -17,6 +17,7 @@ from kvstore.client.aio.coalesce import Coalescer
 from kvstore.client.batch import BATCH_BYTES_MAX
 from kvstore.client.coalesce import OPS_MAX
 from kvstore.errors import InvalidArgument, Unavailable
+from tests.support.forks import forks_with_threads
 from tests.support.live_cluster import Drop, LiveCluster, problem
 from tests.support.processes import until
 
@@ -157,6 +158,7 @@ def test_without_a_grant_to_read_the_policies_the_cluster_evaluates_each_check(c
 
 
 @pytest.mark.slow
+@forks_with_threads
 def test_a_forked_process_goes_on_by_itself(cluster):
     """Some servers load the application first, and then fork their workers."""
     cluster.put_policy("all", {"by": "all", "rate": "2/minute"})
