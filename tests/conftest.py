@@ -61,7 +61,9 @@ MARKS_OF_A_FILE = re.compile(r"^pytestmark = (.*)", re.MULTILINE)
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--sample", metavar="SEED", help="run a sample of files and rows, as .ci/run does")
-    parser.addoption("--part", metavar="K/N", help="run the Kth of N parts of the tests, as .ci/long does")
+    parser.addoption("--rows", metavar="N", type=int, help="with --sample: every test, with one row in N")
+    parser.addoption("--tests", metavar="N", type=int, help="with --sample: N tests, from the files in turn")
+    parser.addoption("--part", metavar="K/N", help="run the Kth of N parts of the tests")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -160,11 +162,9 @@ def pytest_make_collect_report(
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Runs last, to choose among the tests that `-m` and `-k` have left."""
-    for option, choose in (("sample", selection.sample), ("part", selection.part)):
-        if value := config.getoption(option):
-            chosen = choose(items, value)
-            config.hook.pytest_deselected(items=list(set(items) - set(chosen)))
-            items[:] = chosen
+    chosen = selection.chosen(items, config.option)
+    config.hook.pytest_deselected(items=list(set(items) - set(chosen)))
+    items[:] = chosen
     if is_worker(config):
         items.sort(key=lambda item: (_turn(_sequence_of(item.nodeid, config)), str(item.path)))
 

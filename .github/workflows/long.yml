@@ -5,6 +5,9 @@ on:
   workflow_dispatch:
 permissions:
   contents: read
+env:
+  # Each night has new seeds, even without a new commit.
+  KVSTORE_CI_SAMPLE: ${{ github.run_id }}
 jobs:
   list:
     runs-on: ubuntu-latest
@@ -13,7 +16,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - id: list
-        run: echo "parts=$(.ci/long --list | jq -Rnc '[inputs] - ["compose", "kubernetes"]')" >>"$GITHUB_OUTPUT"
+        run: echo "parts=$(.ci/long --all --list | jq -Rnc '[inputs] - ["compose", "kubernetes"]')" >>"$GITHUB_OUTPUT"
   part:
     needs: list
     strategy:
@@ -35,7 +38,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: .ci/long ${{ matrix.part }}
+      - run: .ci/long --all ${{ matrix.part }}
       - if: failure()
         uses: actions/upload-artifact@v4
         with:

@@ -1,9 +1,12 @@
 """What `pytest --sample` keeps."""
 
+from argparse import Namespace
 from collections import Counter
 from typing import NamedTuple
 
-from tests.selection import sample
+import pytest
+
+from tests.selection import chosen, sample, some_rows, some_tests
 
 SEEDS = [str(seed) for seed in range(200)]
 
@@ -43,3 +46,30 @@ def test_a_sample_has_an_eighth_of_a_table_and_the_seeds_reach_every_row():
     samples = [sample(rows, seed) for seed in SEEDS]
     assert {len(each) for each in samples} == {3}
     assert {row for each in samples for row in each} == {*rows}
+
+
+def test_some_rows_keep_every_test_and_the_seeds_reach_every_row():
+    rows = [Item(f"tests/test_a.py::test_table[{number}]", "soak") for number in range(7)]
+    kept = [Item("tests/test_a.py::test_table[old]", "soak always"), Item("tests/test_a.py::test_lone")]
+    samples = [some_rows(rows + kept, seed, 3) for seed in SEEDS]
+    assert all(each[3:] == kept for each in samples)
+    assert {row for each in samples for row in each[:3]} == {*rows}
+
+
+@pytest.mark.parametrize(("count", "shares"), [(1, [1]), (2, [1, 1]), (5, [1, 2, 2]), (99, [1, 2, 9])])
+def test_some_tests_come_from_the_files_in_turn_and_the_seeds_reach_them_all(count, shares):
+    tests = [Item(f"tests/test_{size}.py::test_{number}") for size in (1, 2, 9) for number in range(size)]
+    last = Item("tests/test_9.py::test_restart", "soak always")
+    reached = set()
+    for seed in SEEDS:
+        *drawn, kept = some_tests([*tests, last], seed, count)
+        assert kept == last
+        assert sorted(Counter(each.nodeid.partition("::")[0] for each in drawn).values()) == shares
+        reached.update(drawn)
+    assert reached == {*tests}
+
+
+@pytest.mark.parametrize(("seed", "rows", "tests"), [(None, 2, None), ("1", 2, 2), ("1", None, 0)])
+def test_a_size_needs_a_seed_and_must_be_one_positive_number(seed, rows, tests):
+    with pytest.raises(pytest.UsageError, match="--sample=SEED"):
+        chosen([], Namespace(sample=seed, rows=rows, tests=tests, part=None))
