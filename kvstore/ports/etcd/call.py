@@ -57,7 +57,7 @@ class Channel(Protocol):
 @runtime_checkable
 class PieceChannel(Protocol):
     """A channel that can send the single answer of a call in pieces, while it is still being built. In that
-    case `finish` is called without a `last` message."""
+    case `finish` is called without a `last` message. It speaks protobuf, so `last` may also be bytes."""
 
     def begin_message(self, byte_count: int) -> None: ...
 
@@ -222,6 +222,10 @@ class EtcdCall:
         if error is not None:
             # The traceback forms a cycle that would keep the request in memory until a garbage collection.
             error.__traceback__ = error.__cause__ = error.__context__ = None
+
+    def reply_encoded(self, response: bytes) -> None:
+        """Like `reply`, for a response that is in protobuf's encoding already."""
+        self.reply(response if self.pieces else self.method.response.FromString(response))
 
     def fail(self, error: BaseException | None) -> None:
         assert error is not None, "a call fails with an error"

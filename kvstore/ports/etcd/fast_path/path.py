@@ -261,7 +261,7 @@ class FastPath:
             operation.is_answered = True
             self._port.on_answered(fast, operation.key, now_s)
         else:
-            _promote(operation).reply(fast.method.response.FromString(response))
+            _promote(operation).reply_encoded(response)
 
     def _run_alone(self, operation: Operation) -> None:
         """Pass a call that has had no effect to the general path."""

@@ -297,6 +297,18 @@ def test_a_scan_of_several_frames_needs_no_stream():
         assert client.messages(number, pb.RangeResponse) == [node.call("Range", **scan)]
 
 
+@pytest.mark.parametrize("size", [100, 100_000])
+def test_an_answer_that_waits_for_its_window_is_not_decoded_again(size):
+    peer, scan = Peer(node := EtcdNode(), 50), {"key": b"a", "range_end": b"b"}
+    node.call("Put", key=b"a", value=Random(size).randbytes(size))
+    with patch.object(pb.RangeResponse, "FromString", None):
+        peer.send(unary(1, "Range", pb.RangeRequest(**scan)))
+        assert (len(peer.content[1]), peer.status(1)) == (50, None)
+        peer.send(credit(1, 1 << 20))
+    assert peer.messages(1, pb.RangeResponse) == [node.call("Range", **scan)]
+    assert (peer.status(1), peer.held.total) == ((0, ""), 0)
+
+
 @pytest.mark.parametrize("size", [1, 100_000, 700_000])
 def test_equal_scans_share_a_query_but_no_grant(size):
     node, app = secured_etcd(**USERS), token_of("app")
