@@ -7,7 +7,7 @@ from kvstore.base.config import Config
 from kvstore.base.config.exposure import plain_ports
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.replication.host import HostSettings
-from kvstore.node.replication.replica import ReplicaLimits
+from kvstore.node.replication.limits import ReplicaLimits
 from kvstore.raft import RaftSettings
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.types import NodeId

@@ -124,8 +124,8 @@ ports.redis.service.vacuuming: NAMES_MAX SENT_NAMES_MAX TICK_WORK_MAX
 ports.redis.service.sweeps: SLICE_KEYS_MAX SLICE_BYTES_MAX SKIPPED_MAX HALVINGS_MAX
 node.repair.lineage: UNKNOWN_MAX
 node.replication.host: FILL_S_MAX
+node.replication.limits: DEFER_ENTRIES_MAX DEFER_BYTES_MAX COPYING_COMMANDS_MAX
 node.replication.log_writer: INLINE_BYTES_MAX
-node.replication.replica: DEFER_ENTRIES_MAX DEFER_BYTES_MAX COPYING_COMMANDS_MAX
 node.replication.state_hashes: SENT_MAX
 node.replication.vitals: SYNCS_MIN
 base.runtime.batching: WRITES_MIN

@@ -15,7 +15,8 @@ from kvstore.node.leases.expiry import Expiry
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.node.replication.heartbeats import NodeHeartbeats
 from kvstore.node.replication.host import Host, HostHooks, HostSettings
-from kvstore.node.replication.replica import Replica, ReplicaLimits
+from kvstore.node.replication.limits import ReplicaLimits
+from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.node.replication.state_hashes import StateHashes

@@ -82,10 +82,10 @@ def overloaded(cluster):
     replicas = [each for process in cluster._sim.processes.values() for each in process.replicas()]
     limits = {each: each.limits for each in replicas if each.shard != META_SHARD}
     for replica, own in limits.items():
-        replica.limits = own._replace(queue_ops_max=0)
+        replica.limits = replica.writes.limits = own._replace(queue_ops_max=0)
     yield
     for replica, own in limits.items():
-        replica.limits = own
+        replica.limits = replica.writes.limits = own
 
 
 @contextmanager

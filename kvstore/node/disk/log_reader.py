@@ -85,7 +85,7 @@ class LogReader:
                 self._host.fail(error)
                 return
             for replica in requests:
-                replica.hindered("cannot read its log", error)
+                replica.disk.hindered("cannot read its log", error)
             convoy.awaited = {*requests}
         for replica, request in requests.items():
             if results and (found := results.get(replica.key)) and convoy.requests.get(replica) == request:

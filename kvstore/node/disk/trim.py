@@ -111,7 +111,7 @@ class Trim:
 
     def _flush(self) -> None:
         for replica in self._host.replicas.values():
-            if replica.unflushed_bytes:
+            if replica.disk.unflushed_bytes:
                 self._maintenance.flush(replica)
 
     def _drop(self) -> None:

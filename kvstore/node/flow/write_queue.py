@@ -50,7 +50,7 @@ class WriteQueue:
     @property
     def log_bytes(self) -> int:
         replica, core = self.replica, self.replica.core
-        return replica.queue_bytes + core.log.bytes_between(replica.machine.applied, core.last_index)
+        return replica.writes.queue_bytes + core.log.bytes_between(replica.machine.applied, core.last_index)
 
     def pop(self, now: float) -> WriteCall:
         call = self.waiting.popleft()

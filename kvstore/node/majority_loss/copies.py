@@ -125,7 +125,7 @@ class Copies:
 
     def _copy(self, replica: Replica) -> peer.ReplicaCopy:
         core, machine, now = replica.core, replica.machine, self._host.runtime.now()
-        silent_s = 0.0 if core.is_leader else now - replica.heard_at
+        silent_s = 0.0 if core.is_leader else now - replica.freshness.heard_at
         return peer.ReplicaCopy(
             replica.shard,
             replica.me,
@@ -136,12 +136,12 @@ class Copies:
             core.last_index,
             machine.key_count,
             core.hears_leader,
-            None if replica.heard_at < 0 else int(silent_s * 1000),
+            None if replica.freshness.heard_at < 0 else int(silent_s * 1000),
             machine.is_settling,
             machine.seal is not None,
             not self._lacks_child(replica.shard),
             machine.byte_count(),
-            replica.unflushed_bytes + core.log.bytes_between(machine.applied, core.last_index),
+            replica.disk.unflushed_bytes + core.log.bytes_between(machine.applied, core.last_index),
             replica.is_wrong,
         )
 

@@ -36,7 +36,7 @@ class Transfers:
             others = [voter for voter in core.configuration.voters if voter != replica.me]
             others = [voter for voter in others if self._router.is_connected(node_of(voter))] or others
             others = [voter for voter in others if core.keeps_up(voter)] or others
-            others = [voter for voter in others if voter not in replica.damaged_peers] or others
+            others = [voter for voter in others if voter not in replica.peer_health.damaged] or others
             others = [voter for voter in others if node_of(voter) not in self._host.full_nodes] or others
             if others:
                 best = max(others, key=lambda voter: (-lag_s(core, voter), core.progress[voter].match))
@@ -52,7 +52,7 @@ class Transfers:
             if (
                 not replica.core.keeps_up(voter)
                 or lag_s(replica.core, voter)
-                or voter in replica.damaged_peers
+                or voter in replica.peer_health.damaged
             ):
                 continue
             if node_of(voter) == to and not self._full_nodes.shuns(to, map(node_of, voters)):

@@ -159,7 +159,7 @@ class DiskGuard:
             elif replica.led_term != each.term or not self._router.hosts(replica):
                 replica.reroute(call)
             elif self._lets_pass(each):
-                replica.enqueue(call)
+                replica.writes.enqueue(call)
                 host.mark_dirty(replica)
 
     # ---- writes that add data --------------------------------------------------------------------

@@ -156,7 +156,7 @@ class Downtime:
                 self.end_catching_up(leader)
 
     def end_catching_up(self, leader: Replica) -> None:
-        leader.end_catching_up()
+        leader.catches_up_to_ms = None
         if leader.machine.seal is None:  # A sealed shard expires nothing, so its children must catch up.
             self._returning.discard(leader.shard)
         self._host.hooks.on_leader_change(leader.shard)

@@ -33,7 +33,7 @@ class Quiescence:
     def wake(self, replica: Replica) -> None:
         """Resume the replica's ticks, and give a follower those that it has missed. Call this before passing
         a message or a call to the replica."""
-        since = replica.unquiesce()
+        since, replica.quiescent_since = replica.quiescent_since, None
         if since is None or self._replicas.get(replica.shard) is not replica:
             return
         self.awake[replica.shard] = replica
@@ -45,7 +45,7 @@ class Quiescence:
     def hear_leader(self, replica: Replica) -> None:
         """Discard the ticks that the replica has missed, because it has just heard from its leader."""
         if replica.quiescent_since is not None:
-            replica.quiesce(self._ticks.count)
+            replica.quiescent_since = self._ticks.count
 
     def after_tick(self) -> None:
         if self._ticks.count < self._next_check:
@@ -54,5 +54,5 @@ class Quiescence:
             self.wake(replica)
             self._next_check = self._ticks.count + replica.core.settings.quiescent_ticks
             if replica.is_idle and replica.core.try_quiesce():
-                replica.quiesce(self._ticks.count)
+                replica.quiescent_since = self._ticks.count
                 del self.awake[replica.shard]

@@ -143,7 +143,7 @@ class Copy:
 
     def _become_ready(self) -> None:
         self.step = Step.READY
-        self.parent.note_halves(are_ready=True)
+        self.parent.is_ready_to_seal = True
         self.advance()
 
     def _become_finished(self) -> None:
@@ -188,7 +188,7 @@ class Copy:
         # opened, that is both of them.
         unused = self.halves if self.step is Step.OPENING else tuple(self.engines)
         self.step = Step.ENDED
-        self.parent.note_halves(are_ready=False)
+        self.parent.is_ready_to_seal = False
         if self._copier is not None:
             self._copier.stop()
 

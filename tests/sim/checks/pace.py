@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvstore.node.replication.replica import Replica
+from kvstore.store.machine import Machine
 from kvstore.types import LogIndex, ShardId, Term
 from tests.support.raft_invariants import InvariantViolated
 
@@ -37,17 +38,17 @@ class Pace:
         runtime = process.runtime
 
         def observe(replica: Replica) -> None:
-            propose, log = replica.propose_queue, replica.core.log
+            propose, log = replica.writes.propose, replica.core.log
 
-            def proposed(now: float) -> None:
+            def proposed(machine: Machine, clock_ms: int, now: float) -> None:
                 first = log.last_index + 1
-                propose(now)
+                propose(machine, clock_ms, now)
                 # Use the node's `now`, which is ahead of world time while the loop is blocked on the disk.
                 quickest_s = (now - runtime.offset) / runtime.rate * (1 + DRIFT_MAX)
                 for index in range(first, log.last_index + 1):
                     self._proposed[replica.shard, LogIndex(index), log.last_term] = quickest_s
 
-            replica.propose_queue = proposed  # type: ignore[method-assign]
+            replica.writes.propose = proposed  # type: ignore[method-assign]
 
         process.before_add.append(observe)
 

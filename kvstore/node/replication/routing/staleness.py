@@ -25,7 +25,7 @@ def state_age_s(replica: Replica, now: float) -> float:
     """The age for keys that no transaction holds."""
     if replica.has_applied_all and replica.holds_lease(now):
         return 0.0
-    return UNKNOWN_AGE_S if replica.heard_at < 0 else now - replica.heard_at
+    return UNKNOWN_AGE_S if replica.freshness.heard_at < 0 else now - replica.freshness.heard_at
 
 
 def may_answer(replica: Replica, age: float) -> bool:

@@ -45,7 +45,7 @@ def followers_keep_nothing() -> Iterator[None]:
     def keep_nothing(needs, _node, message):
         for shard, _term, _index in message.needs:
             if replica := needs._host.replicas.get(shard):
-                replica.hear_need(replica.core.commit)
+                replica.needed_from = replica.core.commit
 
     with patch.object(Needs, "_on_needs", keep_nothing):
         yield

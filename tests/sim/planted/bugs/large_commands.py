@@ -35,5 +35,6 @@ def staged_parts_take_effect() -> Iterator[None]:
     sign="starved",
 )
 def expiry_starves_large_command() -> Iterator[None]:
-    with patch.object(Replica, "hold_expiry"):
+    never_held = property(lambda replica: 0.0, lambda replica, until: None)
+    with patch.object(Replica, "expiry_held_until", never_held, create=True):
         yield

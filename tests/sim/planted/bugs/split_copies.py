@@ -57,7 +57,7 @@ def bulk_load_starves_split() -> Iterator[None]:
     def withdraw(copy: Copy, copier: Copier) -> None:
         advance(copy, copier)
         if copy.step is Step.COPYING:
-            copy.parent.note_halves(are_ready=False)
+            copy.parent.is_ready_to_seal = False
 
     def flush_if_whole(copy: Copy, copier: Copier) -> None:
         if copier.is_whole:

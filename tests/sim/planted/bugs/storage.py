@@ -341,9 +341,9 @@ def answer_of_another_entry() -> Iterator[None]:
 
     def mixed(self: Replica, entries: Any, results: Any) -> None:
         for entry, found in zip(entries, results, strict=True):
-            if entry.index in self.in_flight and found:
-                _term, calls = self.in_flight[entry.index]
-                self.in_flight[entry.index] = (entry.term, calls[: len(found)])
+            if entry.index in self.writes.in_flight and found:
+                _term, calls = self.writes.in_flight[entry.index]
+                self.writes.in_flight[entry.index] = (entry.term, calls[: len(found)])
                 del found[len(calls) :]
         answer(self, entries, results)
 

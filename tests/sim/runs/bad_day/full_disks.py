@@ -103,7 +103,9 @@ def leave_free(cluster: SimCluster, name: NodeId, byte_count: int) -> None:
 
 def has_run_out(cluster: SimCluster) -> bool:
     replicas = (replica for process in cluster.processes.values() for replica in process.replicas())
-    return any(each.is_out_of_space or getattr(each.machine.engine, "has_run_out", 0) for each in replicas)
+    return any(
+        each.disk.is_out_of_space or getattr(each.machine.engine, "has_run_out", 0) for each in replicas
+    )
 
 
 class FullDisks:

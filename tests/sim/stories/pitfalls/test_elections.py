@@ -106,7 +106,7 @@ def figure_8() -> None:
     figure.b_n5_leads_and_reaches_no_peer()
     figure.c_n1_goes_on_with_the_old_entry()
     # Read what n1 has applied. Pretend that it heard a leader, or it would refuse the stale read.
-    script.replica(N1).heard_at = script.process(N1).runtime.now()
+    script.replica(N1).freshness.heard_at = script.process(N1).runtime.now()
     shown = script.value(N1, "a", "stale")
     figure.d_n5_leads_and_overwrites()
     assert script.value(N5, "a") == "first"

@@ -118,7 +118,7 @@ def _send_no_clocks(patch: pytest.MonkeyPatch) -> None:
 
     def run_clock(replica: Replica, now: float) -> None:
         if not replica.core.is_leader or replica.led_term is None:
-            replica.start_clock(now)
+            replica._clock.start(replica.machine.clock_ms, now)
         replica.core.clock_ms = int(replica.machine.clock_ms)
 
     patch.setattr(Replica, "run_clock", run_clock)

@@ -392,7 +392,7 @@ def test_the_replies_that_are_kept_for_waiters_take_no_room_from_other_sessions(
 
 def test_a_waiter_outlasts_a_group_that_the_log_refuses(script) -> None:
     waiter, replica = script.block(N2, "BRPOP q 0"), script.replica(N1)
-    with patch.object(replica, "limits", replica.limits._replace(queue_ops_max=0)):
+    with patch.object(replica.writes, "limits", replica.limits._replace(queue_ops_max=0)):
         assert script.say(N3, "LPUSH q refused").startswith(b"-TRYAGAIN")
     script.say(N3, "LPUSH q task")
     assert script.replies(waiter) == [popped("q", "task")]

@@ -165,7 +165,7 @@ def test_a_batch_behind_the_seal_runs_once_at_the_child(script) -> None:
     split_stages.seal(script)
     sent = [script.begin(name, "INCR n") for name in (N1, N2, N3)]
     script.run(0.02)
-    waiting = [call for _, calls in script.replica(N1).in_flight.values() for call in calls]
+    waiting = [call for _, calls in script.replica(N1).writes.in_flight.values() for call in calls]
     assert (len(waiting), script.replica(N1).machine.seal) == (2, None), "the seal, and a group behind it"
     script.network.delays = {}
     assert sorted(script.replies(each)[0] for each in sent) == [b":2\r\n", b":3\r\n", b":4\r\n"]

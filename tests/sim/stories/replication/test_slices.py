@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from kvstore.node.replication.host import APPLY_S
-from kvstore.node.replication.replica import COPYING_COMMANDS_MAX, ReplicaLimits
+from kvstore.node.replication.limits import COPYING_COMMANDS_MAX, ReplicaLimits
 from kvstore.node.watch import tail
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort

@@ -100,7 +100,7 @@ def test_a_slow_replica_ranks_above_a_flawed_one(flaw):
     script = with_backlog(N2)
     if flaw == "damaged":
         for name in (N1, N2):
-            script.replica(name).note_damaged_peer(script.replica(N3).me, tick=1 << 30)
+            script.replica(name).peer_health.note_damaged(script.replica(N3).me, tick=1 << 30)
     else:
         script.cluster.machines[N3].files.capacity_bytes = 200 << 20
     script.run(2.0)

@@ -73,7 +73,7 @@ class TestFlushing:
         assert maintained.replica.machine.durable_applied < applied
         maintained.group.run(0.1)
         assert maintained.replica.machine.durable_applied == applied
-        assert (maintained.maintenance.flushing, maintained.replica.unflushed_bytes) == (set(), 0)
+        assert (maintained.maintenance.flushing, maintained.replica.disk.unflushed_bytes) == (set(), 0)
 
     def test_filling_buffers_flush_the_tablets_that_have_waited_longest(self) -> None:
         maintained = MaintainedNode(shards=4)
@@ -85,7 +85,7 @@ class TestFlushing:
         maintained.maintenance.are_buffers_filling = lambda: True
         maintained.maintenance.start()
         maintained.group.run(1.5)
-        assert [replica.unflushed_bytes > 0 for replica in replicas] == [True, False, True]
+        assert [replica.disk.unflushed_bytes > 0 for replica in replicas] == [True, False, True]
 
     def test_one_flush_at_a_time(self) -> None:
         maintained = MaintainedNode()
@@ -94,10 +94,10 @@ class TestFlushing:
         disk.hung_thread, disk.hung_until = "store", maintained.group.world.now + 1.0
         maintained.maintenance.flush(maintained.replica)
         maintained.fill(1)
-        unflushed = maintained.replica.unflushed_bytes
+        unflushed = maintained.replica.disk.unflushed_bytes
         assert unflushed
         maintained.maintenance.flush(maintained.replica)
-        assert maintained.replica.unflushed_bytes == unflushed
+        assert maintained.replica.disk.unflushed_bytes == unflushed
 
     def test_a_round_flushes_what_has_grown_by_its_share_of_the_bound(self) -> None:
         maintained = MaintainedNode(shards=2, unflushed_bytes_max=8_000)
@@ -105,8 +105,8 @@ class TestFlushing:
         maintained.fill(2, shard=1)
         maintained.maintenance.start()
         maintained.group.run(1.5)
-        assert maintained.node.replica(0).unflushed_bytes == 0
-        assert maintained.node.replica(1).unflushed_bytes > 2_000
+        assert maintained.node.replica(0).disk.unflushed_bytes == 0
+        assert maintained.node.replica(1).disk.unflushed_bytes > 2_000
 
     def test_a_round_flushes_what_has_waited_long(self) -> None:
         maintained = MaintainedNode(flush_after_s=5.0)
@@ -115,9 +115,9 @@ class TestFlushing:
         maintained.fill(1)
         maintained.maintenance.start()
         maintained.group.run(4.0)
-        assert maintained.replica.unflushed_bytes
+        assert maintained.replica.disk.unflushed_bytes
         maintained.group.run(2.0)
-        assert not maintained.replica.unflushed_bytes
+        assert not maintained.replica.disk.unflushed_bytes
 
     def test_a_long_log_makes_all_replicas_flush(self) -> None:
         maintained = MaintainedNode(segments_max=3)
@@ -125,7 +125,7 @@ class TestFlushing:
         maintained.node.log.segment_count = 4
         maintained.maintenance.start()
         maintained.group.run(1.2)
-        assert not maintained.replica.unflushed_bytes
+        assert not maintained.replica.disk.unflushed_bytes
 
     def test_nothing_to_flush_costs_no_flush(self) -> None:
         maintained = MaintainedNode(flush_after_s=0.1)
@@ -139,10 +139,10 @@ class TestFlushing:
     def test_pitfall_13_a_full_disk_is_tried_again_and_no_reason_to_stop(self) -> None:
         maintained = MaintainedNode()
         maintained.fill(2)
-        unflushed = maintained.replica.unflushed_bytes
+        unflushed = maintained.replica.disk.unflushed_bytes
         failing_flush(maintained.replica, DiskFull("no space"))
         maintained.flush()
-        assert maintained.replica.unflushed_bytes == unflushed
+        assert maintained.replica.disk.unflushed_bytes == unflushed
         assert not maintained.maintenance.flushing
         assert not maintained.node.fatal
         del maintained.replica.machine.flush
@@ -161,7 +161,7 @@ class TestFlushing:
         maintained.maintenance.start()
         maintained.node.host.stop()
         maintained.group.run(3.0)
-        assert maintained.replica.unflushed_bytes
+        assert maintained.replica.disk.unflushed_bytes
         assert maintained.read_only == []
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.node.moves.driver import ADDING_MAX, LEARNER_TIMEOUT_S, Moves
-from kvstore.node.replication.replica import ReplicaLimits
+from kvstore.node.replication.limits import ReplicaLimits
 from kvstore.raft.membership import Change
 from kvstore.raft.messages import Configuration
 from kvstore.types import NodeId, ReplicaId, ShardId, node_of

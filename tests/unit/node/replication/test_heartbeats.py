@@ -137,14 +137,14 @@ def test_a_beat_dates_stale_reads_only_once_all_that_is_committed_is_applied() -
     group = _quiet()
     replica = group[N2].replica()
     led = ((SHARD, ReplicaId("n1/1"), replica.core.term),)
-    replica.heard_at = -1.0
+    replica.freshness.heard_at = -1.0
     applied = replica.machine._meta
     replica.machine._meta = applied._replace(applied=applied.applied - 1)
     group.deliver(N1, N2, NodeHeartbeat(50, 1, led, (), sent_at=group[N2].now))
-    assert replica.heard_at == -1.0
+    assert replica.freshness.heard_at == -1.0
     replica.machine._meta = applied
     group.deliver(N1, N2, NodeHeartbeat(50, 2, None, (), sent_at=group[N2].now))
-    assert replica.heard_at == group[N2].now
+    assert replica.freshness.heard_at == group[N2].now
 
 
 def test_a_named_shard_that_is_not_here_is_disagreed_with() -> None:

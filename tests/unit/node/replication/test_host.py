@@ -13,7 +13,8 @@ from kvstore.base.runtime.protocols import Lane
 from kvstore.errors import Corrupt, DiskFull, Fatal, NoLeader, OutcomeUnknown, Unsupported, WalPoisoned
 from kvstore.node.replication import frames
 from kvstore.node.replication.host import HostSettings
-from kvstore.node.replication.replica import Replica, ReplicaLimits
+from kvstore.node.replication.limits import ReplicaLimits
+from kvstore.node.replication.replica import Replica
 from kvstore.raft import Core
 from kvstore.raft.messages import AppendReply, AppendRequest, Entry, Heartbeat, Message, VoteReply
 from kvstore.store import commands

@@ -22,7 +22,8 @@ from kvstore.errors import (
     Unavailable,
 )
 from kvstore.node.replication.calls import Call, ReadCall, Stage, WriteCall
-from kvstore.node.replication.replica import Replica, ReplicaLimits
+from kvstore.node.replication.limits import ReplicaLimits
+from kvstore.node.replication.replica import Replica
 from kvstore.raft import Core, ProposalDropped
 from kvstore.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, Ready, SnapshotMeta
 from kvstore.store import commands
@@ -68,6 +69,9 @@ class Desk:
             machine.apply(core.log.between(0, core.applied_index))
         self.entries: list[Entry] = []
 
+    def propose(self, now: float) -> None:
+        self.replica.writes.propose(self.replica.machine, self.replica.stamp_ms(now), now)
+
     def take(self) -> None:
         while self.core.has_ready():
             ready = self.core.take_ready()
@@ -85,7 +89,7 @@ class Desk:
     def write(self, *ops: commands.Op, deadline: float = 5.0) -> tuple[Call, Caller]:
         caller = Caller()
         call = WriteCall(ShardId(0), deadline, caller, command=commands.encode(None, ops))
-        self.replica.enqueue(call)
+        self.replica.writes.enqueue(call)
         return call, caller
 
     def read(self, key: bytes = b"k", deadline: float = 5.0) -> Caller:
@@ -108,19 +112,19 @@ class TestWrites:
     def test_all_that_waits_becomes_one_entry_and_each_caller_gets_its_own_result(self) -> None:
         desk = Desk()
         callers = [desk.write(put(key=b"%d" % number))[1] for number in range(5)]
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         desk.take()
         assert [commands_in(entry) for entry in desk.entries] == [5]
         revisions = [caller.answer.result.results[0][1] for caller in callers]
         assert revisions == [1, 2, 3, 4, 5]
-        assert desk.replica.queue_bytes == 0
-        assert not desk.replica.in_flight
+        assert desk.replica.writes.queue_bytes == 0
+        assert not desk.replica.writes.in_flight
 
     def test_entries_are_capped_by_commands(self) -> None:
         desk = Desk(limits=ReplicaLimits(entry_commands_max=2))
         for _ in range(5):
             desk.write(put())
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         desk.take()
         assert [commands_in(entry) for entry in desk.entries] == [2, 2, 1]
 
@@ -128,7 +132,7 @@ class TestWrites:
         desk = Desk(limits=ReplicaLimits(entry_bytes_max=200))
         for count in (50, 50, 500, 50, 200):
             desk.write(put(bytes(count)))
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         desk.take()
         assert [commands_in(entry) for entry in desk.entries] == [2, 1, 1, 1]
 
@@ -141,14 +145,14 @@ class TestWrites:
         assert isinstance(too_large.error, Overloaded)
         assert isinstance(too_many.error, Overloaded)
         assert too_many.error.fields["retry_after"] == 1
-        assert len(desk.replica.queue) == 2
+        assert len(desk.replica.writes.queue) == 2
 
     def test_the_entry_carries_the_shard_clock_that_goes_on_from_the_election(self) -> None:
         desk = Desk()
         desk.replica._clock._base_ms, desk.replica._clock._base_at = 5_000, 100.0
         desk.replica.led_term = desk.replica._clock._term = desk.core.term
         _call, caller = desk.write(put(), deadline=105.0)
-        desk.replica.propose_queue(101.25)
+        desk.propose(101.25)
         desk.take()
         assert caller.answer.clock_ms == 6_250
         assert desk.replica.stamp_ms(102.0) == 7_000
@@ -161,7 +165,7 @@ class TestWrites:
             raise ProposalDropped("too much is uncommitted")
 
         monkeypatch.setattr(Core, "propose", drop)
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         assert isinstance(caller.error, Overloaded)
 
     def test_writes_wait_in_order_while_leadership_is_handed_over(self) -> None:
@@ -170,23 +174,23 @@ class TestWrites:
         desk = Desk(core)
         core.transfer_leadership(core.peers[0].replica)
         calls = [desk.write(put(key=b"%d" % number))[0] for number in range(3)]
-        queue_bytes = desk.replica.queue_bytes
-        desk.replica.propose_queue(0.0)
-        assert list(desk.replica.queue) == calls
-        assert desk.replica.queue_bytes == queue_bytes
+        queue_bytes = desk.replica.writes.queue_bytes
+        desk.propose(0.0)
+        assert list(desk.replica.writes.queue) == calls
+        assert desk.replica.writes.queue_bytes == queue_bytes
         assert desk.rerouted == []
         assert [call.stage for call in calls] == [Stage.WAITING] * 3
         core.transfer_target = None
-        desk.replica.propose_queue(0.0)
-        assert not desk.replica.queue
+        desk.propose(0.0)
+        assert not desk.replica.writes.queue
         assert [call.stage for call in calls] == [Stage.PROPOSED] * 3
 
     def test_an_entry_of_another_leader_at_the_same_index_proves_that_nothing_was_done(self) -> None:
         desk = Desk()
         _call, caller = desk.write(put())
-        desk.replica.propose_queue(0.0)
-        [(index, (term, calls))] = desk.replica.in_flight.items()
-        desk.replica.in_flight[index] = (Term(term - 1), calls)
+        desk.propose(0.0)
+        [(index, (term, calls))] = desk.replica.writes.in_flight.items()
+        desk.replica.writes.in_flight[index] = (Term(term - 1), calls)
         desk.take()
         assert isinstance(caller.error, Unavailable)
 
@@ -194,8 +198,8 @@ class TestWrites:
         """Raft 5.4.2, figure 8: another replica may hold the entry, win, and commit it."""
         desk = Desk(settled_leader())
         _call, caller = desk.write(put())
-        desk.replica.propose_queue(0.0)
-        [index] = desk.replica.in_flight
+        desk.propose(0.0)
+        [index] = desk.replica.writes.in_flight
         desk.replica.take_committed(_cut_off(LogIndex(index - 1)))
         assert not caller.is_done, "nothing is known about it"
         desk.replica.expire_calls(100.0)
@@ -205,7 +209,7 @@ class TestWrites:
         desk = Desk(settled_leader())
         call, caller = desk.write(put())
         call.identified = True
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         desk.lose_leadership()
         assert desk.rerouted == [call]
         call.fail(Unavailable("the next one is no leader either"))
@@ -215,7 +219,7 @@ class TestWrites:
         desk = Desk(settled_leader())
         call, caller = desk.write(put())
         call.identified = call.is_forwarded = True
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         desk.lose_leadership()
         assert desk.rerouted == []
         assert not caller.is_done
@@ -224,7 +228,10 @@ class TestWrites:
         desk = Desk()
         caller = Caller()
         index = LogIndex(desk.core.last_index + 1)
-        desk.replica.in_flight[index] = (desk.core.term, [WriteCall(ShardId(0), 5.0, caller, command=b"")])
+        desk.replica.writes.in_flight[index] = (
+            desk.core.term,
+            [WriteCall(ShardId(0), 5.0, caller, command=b"")],
+        )
         payload = _encoded(voters(1))
         desk.replica._answer_writers([Entry(index, desk.core.term, CONFIGURATION, payload)], [[]])
         assert isinstance(caller.error, Unavailable)
@@ -232,7 +239,7 @@ class TestWrites:
     def test_losing_leadership_hands_on_what_was_not_proposed(self) -> None:
         desk = Desk(settled_leader())
         proposed, _caller = desk.write(put())
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         queued, _caller = desk.write(put())
         read = desk.read()
         desk.lose_leadership()
@@ -240,7 +247,11 @@ class TestWrites:
         assert desk.rerouted[1].done is read
         assert len(desk.rerouted) == 2
         assert proposed.stage is Stage.PROPOSED
-        assert (len(desk.replica.queue), desk.replica.queue_bytes, desk.replica.reads.new) == (0, 0, [])
+        assert (len(desk.replica.writes.queue), desk.replica.writes.queue_bytes, desk.replica.reads.new) == (
+            0,
+            0,
+            [],
+        )
 
 
 def _encoded(configuration: Configuration) -> bytes:
@@ -253,7 +264,7 @@ class TestApplying:
         desk = Desk(limits=ReplicaLimits(apply_bytes_max=100, entry_commands_max=1))
         for _ in range(4):
             desk.write(put(bytes(60)))
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         while desk.core.has_ready():
             ready = desk.core.take_ready()
             desk.core.persisted(ready.number)
@@ -264,14 +275,14 @@ class TestApplying:
         assert not desk.replica.apply_slice()
         assert desk.replica.machine.applied == before + 4
         assert not desk.replica.apply_slice()
-        assert desk.replica.unflushed_bytes > 240
+        assert desk.replica.disk.unflushed_bytes > 240
 
     def test_pitfall_13_a_full_disk_keeps_the_entries_for_the_next_try(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         desk = Desk()
         callers = [desk.write(put(key=b"%d" % number))[1] for number in range(3)]
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
 
         def full(machine: Machine, entries: Sequence[Entry], **more: Any) -> list[list[CommandResult]]:
             raise DiskFull("no space")
@@ -294,18 +305,18 @@ class TestApplying:
 
         monkeypatch.setattr(Machine, "apply_slice", watch)
         desk.write(put())
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         desk.take()
         desk.write(put())
-        desk.replica.propose_queue(0.0)
-        desk.replica.in_flight.clear()
+        desk.propose(0.0)
+        desk.replica.writes.in_flight.clear()
         desk.take()
         assert asked[-2:] == [True, False]
 
     def test_results_that_are_no_success_are_answers_too(self) -> None:
         desk = Desk()
         _call, caller = desk.write(put(if_revision=9))
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         desk.take()
         assert caller.answer.result.results == [[1, 0]]
 
@@ -313,7 +324,7 @@ class TestApplying:
         desk = Desk()
         desk.replica._clock._base_ms = 77_000
         desk.write(put())
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         desk.take()
         assert desk.core.clock_ms == 77_000
 
@@ -359,13 +370,13 @@ class TestReads:
         desk = Desk()
         full = DiskFull("/data/tablets/a: No space left on device")
         for _ in range(3):
-            desk.replica.hindered("cannot apply", full, is_write=True)
-            desk.replica.hindered("cannot flush", full, is_write=True)
+            desk.replica.disk.hindered("cannot apply", full, is_write=True)
+            desk.replica.disk.hindered("cannot flush", full, is_write=True)
         assert len(caplog.messages) == 2
         desk.write(put())
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         desk.take()
-        desk.replica.hindered("cannot apply", full, is_write=True)
+        desk.replica.disk.hindered("cannot apply", full, is_write=True)
         assert caplog.messages[-1] == f"shard=0 replica={desk.core.me} cannot apply for now: {full}"
         assert len(caplog.messages) == 3
 
@@ -377,7 +388,7 @@ class TestReads:
         desk.replica.answer_indexed_reads(lambda: True)
         assert not caller.is_done
         desk.write(put(b"new"))
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         desk.take()
         assert caller.answer.value.value == b"new"
         assert caller.answer.staleness_s is None
@@ -440,7 +451,7 @@ class TestDeadlines:
         desk = Desk(settled_leader())
         _call, proposed = desk.write(put(), deadline=1.0)
         _call, beside = desk.write(put(), deadline=9.0)
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         _call, queued = desk.write(put(), deadline=1.0)
         _call, patient = desk.write(put(), deadline=9.0)
         reading, indexed = desk.read(deadline=1.0), desk.read(deadline=1.0)
@@ -453,14 +464,14 @@ class TestDeadlines:
         assert [type(each.error) for each in (reading, indexed, confirming)] == [ReadTimeout] * 3
         assert not beside.is_done
         assert not patient.is_done
-        assert desk.replica.queue_bytes == len(desk.replica.queue[0].command)
+        assert desk.replica.writes.queue_bytes == len(desk.replica.writes.queue[0].command)
         assert desk.replica.reads.indexed == []
 
     def test_an_entry_pairs_results_with_callers_also_after_some_gave_up(self) -> None:
         desk = Desk()
         _call, late = desk.write(put(key=b"a"), deadline=1.0)
         _call, other = desk.write(put(key=b"b"), put(key=b"c"), deadline=9.0)
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         desk.replica.expire_calls(2.0)
         desk.take()
         assert isinstance(late.error, OutcomeUnknown)
@@ -471,10 +482,10 @@ class TestReplacing:
     def test_an_installed_snapshot_leaves_writes_below_it_unknown(self) -> None:
         desk = Desk(settled_leader())
         _call, below = desk.write(put())
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         _call, above = desk.write(put())
-        desk.replica.propose_queue(0.0)
-        index = next(iter(desk.replica.in_flight))
+        desk.propose(0.0)
+        index = next(iter(desk.replica.writes.in_flight))
         desk.replica.committed.append(Entry(index, Term(1), NORMAL, b""))
         machine = Machine(MemoryEngines(SimFiles()).open("other"))
         old = desk.replica.machine
@@ -488,7 +499,7 @@ class TestReplacing:
     def test_all_waiters_are_found_wherever_they_are(self) -> None:
         desk = Desk(settled_leader())
         callers = [desk.write(put())[1]]
-        desk.replica.propose_queue(0.0)
+        desk.propose(0.0)
         callers.append(desk.write(put())[1])
         callers += [desk.read() for _ in range(3)]
         desk.replica.reads.indexed.append((LogIndex(99), [desk.replica.reads.new.pop()]))

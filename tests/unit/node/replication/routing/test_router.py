@@ -19,7 +19,7 @@ from kvstore.errors import (
 )
 from kvstore.extensions.limits.run import REFUSE
 from kvstore.node.replication.calls import Answer, Stage, WriteCall
-from kvstore.node.replication.replica import ReplicaLimits
+from kvstore.node.replication.limits import ReplicaLimits
 from kvstore.node.replication.routing import forwarding
 from kvstore.node.replication.routing.read_indexes import RETRY_S
 from kvstore.node.replication.routing.router import Router
@@ -189,10 +189,10 @@ class TestWrites:
         """If one copy were refused and the other applied, "not applied" would be a wrong answer."""
         replies = sent(group, peer.ForwardReply)
         command = commands.encode(RequestIdentity(b"session", 1), [INCR])
-        group[N1].replica().limits = ReplicaLimits(queue_ops_max=0)
+        group[N1].replica().writes.limits = ReplicaLimits(queue_ops_max=0)
         group.deliver(N2, N1, peer.ForwardWrite(78, SHARD, command, True, 1000))
         group.run(0.1)
-        group[N1].replica().limits = ReplicaLimits()
+        group[N1].replica().writes.limits = ReplicaLimits()
         group.deliver(N2, N1, peer.ForwardWrite(78, SHARD, command, True, 1000))
         group.run(0.1)
         assert [reply.error for reply in replies] == ["overloaded"]
@@ -535,7 +535,7 @@ class TestStaleReads:
         assert read.wait().staleness_s is None
 
     def test_a_replica_that_never_heard_a_leader_asks(self, group: HostGroup) -> None:
-        group[N2].replica().heard_at = -1.0
+        group[N2].replica().freshness.heard_at = -1.0
         assert not group.read(N2, b"a", "stale").is_done
 
     def test_a_message_about_more_than_is_applied_does_not_make_the_replica_fresh(
@@ -587,7 +587,7 @@ class TestStaleReads:
         group.part(N2)
         group.run(3.0)
         replica = group[N2].replica()
-        replica.heard_at = -1.0
+        replica.freshness.heard_at = -1.0
         replica.restore_damage({"damaged": "a bad block", "wrong": WRONG}.get(flaw))
         replica.note_dispute(is_disputed=flaw == "disputed")
         replica.core.commit += flaw == "behind its log"
