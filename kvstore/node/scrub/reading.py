@@ -26,9 +26,10 @@ from kvstore.store.format import keys
 from kvstore.store.machine import Machine
 
 THREAD: Final = "scrub"
-URGENT, BACKGROUND = 2, 100
-"""After each step, an urgent or a background scrub pauses for this many times the step's duration. An
-urgent one only has to leave the GIL to the event loop, so its hashing counts as part of the pause."""
+NONSTOP, URGENT, BACKGROUND = 0, 2, 100
+"""After each step, a scrub pauses for this many times the step's duration. An urgent one only has to leave
+the GIL to the event loop, so its hashing counts as part of the pause. Even without pauses, the loop has a
+turn between any two steps."""
 REST_S_MAX: Final = 0.8
 """The longest pause. On a busy node a step seems long because it waits for the event loop, and multiplying
 that time would stall the scrub."""

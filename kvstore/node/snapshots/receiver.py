@@ -229,6 +229,9 @@ class SnapshotReceiver:
         if not unless_disputed or (fetch.manifest is not None and not fetch.manifest.is_disputed):
             self.cancel(shard)
 
+    def is_urgent(self, shard: ShardId) -> bool:
+        return shard in self._fetches and self._fetches[shard].is_urgent
+
     def under_way(self) -> tuple[peer.SnapshotFetch, ...]:
         return tuple(self._fetches[shard].progress(self._runtime.now()) for shard in sorted(self._fetches))
 

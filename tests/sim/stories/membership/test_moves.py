@@ -12,6 +12,7 @@ import pytest
 from chaos.checkers.linearizability import check
 from chaos.history import History
 from kvstore.node.meta.cluster_map import DesiredPlacement
+from kvstore.node.scrub import reading
 from kvstore.node.snapshots.transfer import Throttle
 from kvstore.types import META_SHARD, NodeId, node_of
 from tests.sim.clients.key_clients import Client
@@ -49,6 +50,8 @@ def test_a_replica_moves_to_another_node(is_cut: bool, does_lead: bool) -> None:
 def test_a_copy_slows_down_for_clients_unless_it_replaces_a_lost_voter(story, is_lost, monkeypatch):
     rests = []
     monkeypatch.setattr(Throttle, "rest_s", lambda *_: rests.append(0.0) or 0.0)
+    pace, pauses = reading.paced, set()
+    monkeypatch.setattr(reading, "paced", lambda *given: pauses.add(given[2]) or pace(*given))
     cut_logs(story)
     if is_lost:
         story.stop(story.victim)
@@ -56,6 +59,7 @@ def test_a_copy_slows_down_for_clients_unless_it_replaces_a_lost_voter(story, is
     story.until(story.has_swapped)
     assert story.process(story.target).node.replicas.snapshots.installed == 1
     assert bool(rests) != is_lost
+    assert pauses - {reading.BACKGROUND} == {reading.NONSTOP if is_lost else reading.URGENT}
 
 
 def test_an_only_replica_moves() -> None:
