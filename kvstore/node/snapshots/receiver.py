@@ -34,7 +34,7 @@ from kvstore.node.snapshots.transfer import (
     manifest_problem,
     total_bytes,
 )
-from kvstore.raft.messages import SnapshotMeta
+from kvstore.raft.messages import Configuration, SnapshotMeta
 from kvstore.store.engine.interface import IncompleteCopy
 from kvstore.types import NodeId, ShardId
 from kvstore.wire import peer
@@ -82,9 +82,8 @@ class Fetch:
         """The directory exists and holds only the files in the manifest."""
         self.is_gone = False
         """The sender has dropped the snapshot, so the fetch waits for the next offer."""
-        self.is_urgent = False
-        """This fetch does not slow down for clients: the shard has lost a voter, or an earlier fetch was too
-        slow for its write rate."""
+        self.is_successor = False
+        """An earlier fetch was superseded, most likely because it was too slow for the shard's write rate."""
         self.is_for_learner = False
         self.is_finishing = False
         self.is_over = False
@@ -155,7 +154,9 @@ class SnapshotReceiver:
         on_damaged: Callable[[ShardId, NodeId], None],
         accepts: Callable[[SnapshotManifest], bool] = lambda manifest: True,
         kept_log_bytes: Callable[[], int] = int,
+        has_lost_voter: Callable[[Configuration], bool] = lambda configuration: False,
     ) -> None:
+        self._has_lost_voter = has_lost_voter
         self._kept_log_bytes = kept_log_bytes
         self._accepts = accepts
         self._verify = verify
@@ -187,7 +188,6 @@ class SnapshotReceiver:
         meta: SnapshotMeta,
         directory: str,
         *,
-        is_urgent: bool = False,
         is_for_learner: bool = False,
     ) -> None:
         """Fetch the snapshot `meta` from `source` into `directory`, a full path that was never used.
@@ -211,7 +211,6 @@ class SnapshotReceiver:
             return
         fetch = self._fetches[shard]
         fetch.is_gone, fetch.is_for_learner = False, is_for_learner
-        fetch.is_urgent |= is_urgent
         self._ask_manifest(fetch)
         self._schedule_sweep()
 
@@ -230,7 +229,9 @@ class SnapshotReceiver:
             self.cancel(shard)
 
     def is_urgent(self, shard: ShardId) -> bool:
-        return shard in self._fetches and self._fetches[shard].is_urgent
+        """Whether the shard's fetch must not pause for clients."""
+        fetch = self._fetches.get(shard)
+        return fetch is not None and (fetch.is_successor or self._has_lost_voter(fetch.meta.configuration))
 
     def under_way(self) -> tuple[peer.SnapshotFetch, ...]:
         return tuple(self._fetches[shard].progress(self._runtime.now()) for shard in sorted(self._fetches))
@@ -342,7 +343,7 @@ class SnapshotReceiver:
 
         def written() -> None:
             now = self._runtime.now()
-            if not fetch.is_urgent:
+            if not any(map(self.is_urgent, self._fetches)):  # All fetches share one pace.
                 # Do not count the time that this write spent queued behind other chunks.
                 worked_s = now - max(queued_at, self._written_at)
                 self._pace.stretch(len(content), self._throttle.rest_s(now, worked_s))
@@ -377,8 +378,13 @@ class SnapshotReceiver:
             self._send(node, batch)
 
     def _next_fetch(self) -> Fetch | None:
-        """The fetch that has waited longest. Of the learners, only the one with the least left to fetch takes
-        turns. It is then verified and compared while the next one's files travel."""
+        """The fetch that has waited longest. Only one learner takes turns, so that it is verified and
+        compared while the next one's files travel. Shards that have lost a voter go first, then the
+        smallest."""
+
+        def rank(fetch: Fetch) -> tuple[bool, int]:
+            return not self._has_lost_voter(fetch.meta.configuration), len(fetch.missing)
+
         able = [
             fetch
             for fetch in self._fetches.values()
@@ -387,7 +393,7 @@ class SnapshotReceiver:
             and fetch.missing
             and fetch.on_the_way < self._flows[fetch.source].window_chunks
         ]
-        learning = sorted((each for each in able if each.is_for_learner), key=lambda each: len(each.missing))
+        learning = sorted((each for each in able if each.is_for_learner), key=rank)
         voting = [each for each in able if not each.is_for_learner]
         return min(voting + learning[:1], key=lambda each: each.turn, default=None)
 
@@ -460,7 +466,7 @@ class SnapshotReceiver:
         successor = Fetch(fetch.shard, source, meta, fetch.directory, self._runtime.now())
         successor.leftovers = fetch.on_disk()
         successor.created = fetch.created
-        successor.is_urgent = True
+        successor.is_successor = True
         return successor
 
     # ---- timeouts --------------------------------------------------------------------------------

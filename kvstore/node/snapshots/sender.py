@@ -29,7 +29,7 @@ from kvstore.node.snapshots.transfer import (
     chunk_count,
     chunk_length,
 )
-from kvstore.raft.messages import SnapshotMeta
+from kvstore.raft.messages import Configuration, SnapshotMeta
 from kvstore.types import LogIndex, NodeId, ShardId, Term
 from kvstore.wire import peer
 from kvstore.wire.snapshot_messages import (
@@ -59,9 +59,8 @@ class Checkpoint:
     manifest: SnapshotManifest | None = None
     waiting_for_manifest: set[NodeId] = field(default_factory=set)
     is_dropped: bool = False
-    is_urgent: bool = False
-    """This transfer does not slow down for clients: the shard has lost a voter, or its previous checkpoint
-    was fetched too slowly."""
+    is_replacement: bool = False
+    """The shard's previous checkpoint was fetched too slowly."""
 
 
 class SnapshotSender:
@@ -77,7 +76,9 @@ class SnapshotSender:
         on_missing: Callable[[ShardId, NodeId], None] = lambda shard, node: None,
         throttle: Throttle | None = None,
         is_disputed: Callable[[ShardId], bool] = lambda shard: False,
+        has_lost_voter: Callable[[Configuration], bool] = lambda configuration: False,
     ) -> None:
+        self._has_lost_voter = has_lost_voter
         self._is_disputed = is_disputed
         self._runtime = runtime
         self._transport = transport
@@ -98,7 +99,7 @@ class SnapshotSender:
         """Whether an `offer` for a further shard would be accepted."""
         return len(self._checkpoints) < self._settings.kept_max or self._idlest() is not None
 
-    def offer(self, shard: ShardId, meta: SnapshotMeta, directory: str, *, is_urgent: bool = False) -> bool:
+    def offer(self, shard: ShardId, meta: SnapshotMeta, directory: str) -> bool:
         """Take ownership of a checkpoint. If too many are in use, remove its directory and return False."""
         is_replacement = shard in self._checkpoints
         if is_replacement:
@@ -110,7 +111,7 @@ class SnapshotSender:
                 return False
             self.drop(idle.shard)
         offer = Checkpoint(shard, meta, directory, self._runtime.rng.randbytes(16), self._runtime.now())
-        offer.is_urgent = is_urgent or is_replacement
+        offer.is_replacement = is_replacement
         self._checkpoints[shard] = offer
         detach(self._make_manifest(offer))
         self._schedule_sweep()
@@ -215,7 +216,7 @@ class SnapshotSender:
                 node,
                 SnapshotChunk(request.shard, request.snapshot, request.file, request.chunk, content),
             )
-            self._pace.stretch(len(content), self._rest_s(offer, begun_at))
+            self._pace.stretch(len(content), self._rest_s(begun_at))
         self._read_next()
 
     def _gone(self, node: NodeId, request: SnapshotChunkRequest) -> None:
@@ -234,7 +235,7 @@ class SnapshotSender:
                 begun_at = runtime.now()
                 describe = partial(_describe, self._files, join(offer.directory, name), name, chunk_bytes)
                 files.append(await in_thread(runtime, describe, thread="files"))
-                await sleep(runtime, self._rest_s(offer, begun_at))
+                await sleep(runtime, self._rest_s(begun_at))
         except Exception as error:  # noqa: BLE001 - whatever the cause, the checkpoint is withdrawn
             self._fail(offer, error)
         if not offer.is_dropped:
@@ -251,9 +252,12 @@ class SnapshotSender:
 
     # ---- helpers ---------------------------------------------------------------------------------
 
-    def _rest_s(self, offer: Checkpoint, begun_at: float) -> float:
-        now = self._runtime.now()
-        return 0.0 if offer.is_urgent else self._throttle.rest_s(now, now - begun_at)
+    def _rest_s(self, begun_at: float) -> float:
+        """All transfers share one pace, so none pauses for clients while one of them is urgent."""
+        now, offers = self._runtime.now(), self._checkpoints.values()
+        if any(each.is_replacement or self._has_lost_voter(each.meta.configuration) for each in offers):
+            return 0.0
+        return self._throttle.rest_s(now, now - begun_at)
 
     def _fail(self, offer: Checkpoint, error: BaseException) -> None:
         if offer.is_dropped:

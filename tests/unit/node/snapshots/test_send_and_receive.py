@@ -94,6 +94,7 @@ class Transfer:
         self.missing: list[tuple[ShardId, NodeId]] = []
         self.completed: list[tuple[ShardId, SnapshotMeta, str]] = []
         self.failed: list[str] = []
+        self.short_of_a_voter: list[Configuration] = []
         self.senders = {node: self._sender(node, settings) for node in (LEADER, OTHER)}
         self.sender = self.senders[LEADER]
         self.receiver = SnapshotReceiver(
@@ -106,6 +107,7 @@ class Transfer:
             throttle=self.throttle.get(FOLLOWER),
             verify=lambda shard, directory, is_wanted: gather([]),
             on_damaged=lambda shard, node: None,
+            has_lost_voter=self.short_of_a_voter.__contains__,
         )
         self.wire.nodes[FOLLOWER] = self._to_receiver
         self.target = str(tmp_path / "tablets" / "7-1-aa")
@@ -118,6 +120,7 @@ class Transfer:
             settings,
             on_missing=lambda *arguments: self.missing.append(arguments),
             throttle=self.throttle.get(node),
+            has_lost_voter=self.short_of_a_voter.__contains__,
         )
 
         def receive(source: NodeId, message: PeerMessage) -> None:
@@ -207,6 +210,21 @@ def test_a_snapshot_that_writes_have_outrun_is_no_longer_throttled(tmp_path: Pat
         transfer.fetch(index)
         transfer.runtime.run(1)
     assert transfer.completed == [(SHARD, meta_at(50), transfer.target)]
+
+
+@pytest.mark.parametrize("busy", [LEADER, FOLLOWER])
+def test_a_copy_goes_first_and_without_pauses_from_when_its_shard_loses_a_voter(tmp_path, busy):
+    transfer = Transfer(tmp_path, msgspec.structs.replace(SMALL, bytes_per_s=100_000), busy=busy)
+    other = SnapshotMeta(LogIndex(9), Term(3), Configuration(voters=(ReplicaId("n1/1"),)))
+    for shard, meta, size in (1, other, 60_000), (2, other, 60_000), (3, meta_at(9), 100_000):
+        transfer.sender.offer(shard, meta, transfer.checkpoint(str(shard), contents_of(shard, size)))
+        transfer.receiver.fetch(shard, LEADER, meta, str(tmp_path / f"copy-{shard}"), is_for_learner=True)
+    transfer.runtime.run(0.5)
+    transfer.short_of_a_voter.append(VOTERS)
+    transfer.runtime.run(3)
+    completed = [shard for shard, _, _ in transfer.completed]
+    assert 3 in completed, "with pauses, it alone would take 5 s"
+    assert completed[0] == 3 or busy == LEADER, "only a sender with a backlog serves all in turn"
 
 
 def test_an_empty_checkpoint_is_complete_at_once(transfer: Transfer) -> None:
