@@ -33,13 +33,14 @@ import kvstore
 from chaos.targets.local import LocalCluster
 from kvstore.client import Client
 from kvstore.node.features import SUPPORTED
-from kvstore.placement.auto import auto_shards
 from tests.bench.etcd_compare import filesystem_of, machine
 from tests.programs.redis.servers import real_redis
 from tests.support.releases import check_out
 
 VALUE = "v" * 64
 RUN_S_MAX = 120
+SHARDS = 4
+"""What `shards: auto` gives three nodes. This file also runs in older checkouts, whose modules differ."""
 WORK = """
 import os, struct, time
 
@@ -99,7 +100,7 @@ def synced_redis(directory: Path) -> Iterator[str]:
 @contextmanager
 def ours(directory: Path, workers: int) -> Iterator[Put]:
     code = str(Path(kvstore.__file__).parents[1])
-    with LocalCluster(directory, shards=auto_shards(3, 3), environment={"PYTHONPATH": code}) as cluster:
+    with LocalCluster(directory, shards=SHARDS, environment={"PYTHONPATH": code}) as cluster:
         cluster.start()
         cluster.wait_until_served(60)
         endpoints = list(cluster.client.values())
