@@ -34,6 +34,12 @@ GROUPS = {
             "limits.header_bytes_max",
             "431 `headers-too-large`",
         ),
+        ("one header field", "base.http.server:HttpLimits.field_bytes_max", "431 `headers-too-large`"),
+        (
+            "the header fields of a request",
+            "base.http.server:HttpLimits.headers_max",
+            "431 `headers-too-large`",
+        ),
         ("the time to send a head", "timeouts.header_s", "408 `request-timeout`"),
         ("the time to send a body", "timeouts.body_s", "408 `request-timeout`"),
         (
