@@ -36,7 +36,20 @@ BUGS = {
     "switchover_to_full_standby": ("mirror", "not exactly one site"),
 }
 """For each planted bug: the parts that it needs, and a pattern in the verdict."""
-CORPUS = (760004, 760038, 900126, 4163807, 4163985, 9100011, 9100019, 9400005, 9400008, 9700006, 9800156)
+CORPUS = (
+    760004,
+    760038,
+    900126,
+    4163807,
+    4163985,
+    9100011,
+    9100019,
+    9400005,
+    9400008,
+    9700006,
+    9800156,
+    22420067,
+)
 """Seeds that once failed."""
 
 

@@ -160,6 +160,7 @@ class BrokenLink(Condition):
             return
         fault = BrokenPair(self.cluster, self.rng, self.site.some_node())
         spawn(fault.run())
+        self.harm.link_broke_at = self.world.now
         self._last_a_while(f"a link of {fault.sick} is broken", fault.sick)
         self.cluster.network.reconnect()
         fault.end()

@@ -15,7 +15,7 @@ It demands:
 - Once `cluster verify` has found a wrong value, it reaches no new voter. Once a majority contradicts it,
   it reaches no other replica, reader or backup.
 
-Four things are excused:
+Five things are excused:
 
 - Snapshots copy a wrong value to all voters before a comparison can find it.
 - Damage leaves no right majority. After the healing, the simulator makes the records readable again.
@@ -23,6 +23,8 @@ Four things are excused:
   ends with the check of linearizability.
 - A shard stops while one disk needs 0.8 s for a sync and a second condition holds, or it needs all voters.
   Elections that need such a disk mostly time out.
+- A shard stops when it is left with two voters, if that change was proposed just after a link broke. No
+  heartbeat could be missed by then, and Raft cannot take the change back.
 """
 
 from __future__ import annotations
@@ -56,6 +58,8 @@ OUTAGE_S = 12.0
 """A shard has stopped if it takes no write for this long."""
 STALL_S = 0.5
 """A voter with slower syncs misses election timeouts, so with a second condition there may be no majority."""
+UNHEARD_S = 0.3
+"""For so long after a link has broken, the peer behind it still counts as answering."""
 LEADERS_MAX = 12
 """Of a shard within `OUTAGE_S`. With more, two mechanisms hand the leadership back and forth."""
 TAKEN_AWAY = "it is taken away"
@@ -90,6 +94,9 @@ class NoHarm:
         self.expects_copies = False
         self.before_copy: Callable[[], None] | None = None
         """Called just before a snapshot, a move or a split copies the first of `COLD`."""
+        self.link_broke_at = -math.inf
+        self._changed_unaware: set[ShardId] = set()
+        """The shards whose latest change of members was proposed within `UNHEARD_S` of that."""
         self._planted_at: dict[tuple[NodeId, str], float] = {}
         self._blow_at = -math.inf
         self._named_at = self._doubted_at = math.inf
@@ -213,6 +220,9 @@ class NoHarm:
 
     def _on_voters(self, shard: ShardId, voters: tuple[ReplicaId, ...]) -> None:
         before, self.voters[shard] = self.voters.get(shard, ()), voters
+        needs_link = len(before) > len(voters) == 2 and any(self.remote[node_of(each)] for each in voters)
+        if needs_link and shard in self._changed_unaware:
+            self.blow(f"shard {shard} ends a change that began before the broken link could be noticed")
         if len(voters) < len(before) and not self.is_repairable(shard):
             right = [each for each in before if each not in voters and not self.flaws.get((shard, each))]
             if right and all(map(self._could_compare, flawed := self.flawed(shard))):
@@ -290,12 +300,19 @@ class NoHarm:
             ("remove", self._on_remove),
         ):
             setattr(host, name, partial(_after, check, getattr(host, name)))
+        moves = process.node.replicas.moves
+        moves.propose = partial(_after, self._on_change, moves.propose)
         snapshots, tablets = process.node.replicas.snapshots, process.node.resources.tablets
         snapshots._make = partial(_after, lambda replica, _: self._on_copy(replica.shard), snapshots._make)
         # Only a move or a split names a tablet of a shard that its node lacks.
         tablets.fresh_name = partial(
             _after, lambda shard, _: shard in host.replicas or self._on_copy(shard), tablets.fresh_name
         )
+
+    def _on_change(self, leader: Replica, _change: object) -> None:
+        self._changed_unaware.discard(leader.shard)
+        if self._world.now - self.link_broke_at < UNHEARD_S:
+            self._changed_unaware.add(leader.shard)
 
     def _on_copy(self, shard: ShardId) -> None:
         holder = self._cluster.shard_of(COLD[0])
