@@ -81,6 +81,7 @@ class Etcd:
 
     def keys(self):
         def fill(count):
+            self("DeleteRange", **ALL)  # An earlier case may have replaced more keys, without the lease.
             if self("LeaseTimeToLive", ID=LEASE).TTL < 0:
                 self("LeaseGrant", ID=LEASE, TTL=86_400)
             keys = [b"v/%04d" % number for number in range(count)]

@@ -112,9 +112,10 @@ class Http:
                 yield line[:40]
 
     def keys(self):
-        """The keys of the large values. They belong to the lease `large`."""
+        """The keys of the large values. They belong to the lease `large`, and are all that `PREFIX` has."""
 
         def fill(count):
+            self("range_delete", prefix=PREFIX, confirm="*")  # An earlier case may have replaced more keys.
             with self.open("lease_grant", body={"id": "large", "ttl": "24h"}) as response:
                 assert response.status in (200, 201, 412)
             return self.put_all(count, lambda: {"lease": "large"})
