@@ -99,7 +99,7 @@ class Cluster:
             connection.request("GET", path, headers={"Authorization": f"Bearer {token}"} if token else {})
             response = connection.getresponse()
             return response.status, response.read()
-        except OSError, HTTPException:
+        except (OSError, HTTPException):
             return 0, b""
         finally:
             connection.close()
