@@ -107,6 +107,8 @@ async def test_the_level_is_raised_only_when_all_are_upgraded_and_then_none_goes
         await replace(cluster, name, PROJECT)
     refused = kvctl(cluster, "cluster", "upgrade", asked="n1")
     assert (refused.returncode, f"n3 runs release {LAST_VERSION}" in refused.stderr) == (7, True)
+    refused = kvctl(cluster, "cluster", "upgrade", asked="n3")
+    assert (refused.returncode, "runs an earlier release" in refused.stderr) == (7, True)
     await replace(cluster, "n3", PROJECT)
     Site(cluster).kvctl("cluster", "upgrade")
     cluster.wait_until(

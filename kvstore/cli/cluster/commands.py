@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import click
 
+from kvstore import levels
 from kvstore.base.encoding.cluster_status import ClusterRow, decode_status
-from kvstore.cli import output
+from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.resize import progress_of
 from kvstore.cli.cluster.responses import as_object, moves_text
 from kvstore.cli.command import Command, LazyGroup
+from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.types import shard_name
 
@@ -89,6 +91,13 @@ def upgrade(settings: Settings) -> None:
       kvctl cluster upgrade
     """
     found = as_object(settings.fetch("POST", "/v1/cluster/upgrade", {}), "/v1/cluster/upgrade")
+    if found.get("feature_level") == levels.OLDEST:
+        # Such a node knows no higher level, and so reports success.
+        raise Failure(
+            f"the feature level is still {levels.OLDEST}: the node that answered runs an earlier release",
+            exit_codes.CHECK_FAILED,
+            levels.ADVICE,
+        )
     settings.show(found)
 
 
