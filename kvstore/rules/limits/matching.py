@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from functools import cache
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from kvstore.errors import InvalidArgument
 from kvstore.rules.limits.limit import Limit
 from kvstore.rules.limits.policy import Policy, parse_network
@@ -37,6 +39,7 @@ class Rule:
         self._is_strict = policy.on_full == "closed"
         self.limit = policy.limit(revision)
         self._patterns = [Pattern(each, is_caseless=True) for each in policy.endpoints]
+        self._methods = sorted({each.method for each in self._patterns if each.method})
         self._index = _PatternIndex(self._patterns) if len(self._patterns) > INDEXED_ABOVE else None
         limit_of = cache(policy.limit)  # Many overrides have the same rate, and can share one object.
         self._limits = {
@@ -52,11 +55,15 @@ class Rule:
 
     def match(self, caller: Caller) -> Match | None:
         """Return the caller's subject and limit. Return None if no pattern covers the endpoint, if the caller
-        lacks something that the policy counts by (like a user), or if the caller's rate is `none`."""
+        lacks something that the policy counts by (like a user), or if the caller's rate is `none`.
+
+        Raises: InvalidArgument, if the answer depends on a method that the endpoint lacks."""
         pattern = None
         if self._patterns:
             pattern = self._covering(caller.endpoint) or self._covering(caller.full_endpoint)
             if pattern is None:
+                if caller.endpoint and caller.endpoint[0] == "/" and not self.policy.is_shadow:
+                    self._check_method_is_needless(caller)
                 return None
         limit = self._limit_for(caller) if self._limits else self.limit
         if limit is None:
@@ -71,6 +78,18 @@ class Rule:
                 return None
             names.append(name)
         return Match(self.name, "\0".join(names), limit, False, self.policy.is_shadow, self._is_strict)
+
+    def _check_method_is_needless(self, caller: Caller) -> None:
+        """The caller's endpoint is a bare path. With the right method, the policy must not count it."""
+        for path in filter(None, (caller.endpoint, caller.full_endpoint)):
+            for method in self._methods:
+                endpoint = f"{method} {path}"
+                if (pattern := self._covering(endpoint)) and self.match(replace(caller, endpoint=endpoint)):
+                    raise InvalidArgument(
+                        f"endpoint must begin with its method, because the policy {self.name} covers "
+                        f"{pattern.text!r:.80}; got {path!r:.80}",
+                        field="endpoint",
+                    )
 
     def _covering(self, endpoint: str | None) -> Pattern | None:
         if endpoint is not None:

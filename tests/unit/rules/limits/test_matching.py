@@ -163,3 +163,22 @@ def test_all_cases_of_an_endpoint_share_a_counter():
     each = rule(by="endpoint")
     assert subject(each, endpoint="GET /Report") == "endpoint:GET /report"
     assert each.match_subject("endpoint:GET /REPORT").subject == "endpoint:GET /report"
+
+
+@pytest.mark.parametrize("others", [0, 20], ids=["listed", "indexed"])
+@pytest.mark.parametrize("endpoint", ["/exports/7", "//Exports/7?x=1", "/api/exports/7? under /api"])
+def test_an_endpoint_without_its_method_is_refused_if_a_policy_depends_on_it(endpoint, others):
+    exports = rule("exports", endpoints=["POST /exports/{id}", *(f"/other/{n}" for n in range(others))])
+    with pytest.raises(InvalidArgument, match=r"begin with its method.*exports.*'POST /exports/\{id\}'"):
+        matches([exports], caller(user="ann", endpoint=endpoint))
+
+
+def test_an_endpoint_needs_no_method_where_that_changes_no_verdict():
+    rules = [
+        rule("elsewhere", endpoints=["POST /imports"]),
+        rule("by-address", by="ip", endpoints=["POST /exports"]),
+        rule("exempt", endpoints=["POST /exports"], rates={"user:ann": "none"}),
+        rule("shadow", endpoints=["POST /exports"], shadow=True),
+        rule("any-method", endpoints=["POST /exports", "/exports"]),
+    ]
+    assert [each.policy for each in matches(rules, caller(user="ann", endpoint="/exports"))] == ["any-method"]
