@@ -11,12 +11,12 @@ import base64
 import dataclasses
 import json
 import sys
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, namedtuple
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import cached_property, reduce
+from functools import cached_property, lru_cache, reduce
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from uuid import UUID
 from weakref import WeakValueDictionary
@@ -112,9 +112,10 @@ def tagged(value: Any, *, is_key: bool = False) -> Any:
             raise TypeError(str(error)) from None
         return ["model", _name_of(kind), names, *each_of([content])]
     if (names := _fields_of(kind)) is not None:
-        record = ["record", _name_of(kind), names, *each_of(getattr(value, name) for name in names)]
-        others = _other_attributes(value, names)
-        return ["attributes", record, *each_of([others])] if others else record
+        record = [_name_of(kind), names, *each_of(getattr(value, name) for name in names)]
+        if others := _other_attributes(value, names):
+            return ["attributes", ["record", *record], *each_of([others])]
+        return ["row" if not is_key and _is_row(kind) else "record", *record]
     if kind in _MAPPINGS.values():
         pairs = [each_of(pair) for pair in value.items()]
         return [
@@ -158,6 +159,10 @@ def _untagged(described: Any) -> Any:
             return kind(_untagged(value))
         case ["record", name, names, *values]:
             return _record(_class_of(name), names, [*map(_untagged, values)])
+        case ["row", name, names, *values]:
+            kind = _written.get(name, object)
+            kind = kind if _fields_of(kind) == names else _row_class(*names)
+            return _record(kind, names, [*map(_untagged, values)])
         case ["model", name, names, content]:
             kind = _class_of(name)
             if _fields_of_model(kind) != names:
@@ -222,6 +227,22 @@ def _record(kind: type, names: list[str], values: list[Any]) -> Any:
     for name, value in zip(names, values, strict=True):
         object.__setattr__(record, name, value)  # also sets the fields of a frozen dataclass
     return record
+
+
+def _is_row(kind: type) -> bool:
+    """Whether this is a named tuple that a call has made, as database drivers do for each query. Its name
+    then identifies no class: it is not in its module, and classes with other fields have it too."""
+    name = kind.__qualname__
+    return (
+        issubclass(kind, tuple)
+        and "." not in name
+        and _member(sys.modules.get(kind.__module__), name) is not kind
+    )
+
+
+@lru_cache(1000)
+def _row_class(*names: str) -> type:
+    return namedtuple("Row", names, rename=True)
 
 
 def module_of(named: Any) -> str | None:

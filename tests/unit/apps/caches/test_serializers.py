@@ -1,6 +1,7 @@
+import gc
 import json
 import sys
-from collections import Counter, OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict, namedtuple
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -197,3 +198,19 @@ def test_a_private_attribute_that_would_be_lost_is_refused():
     request._tenant = "ann"
     with pytest.raises(TypeError, match=r"at `\$._tenant`"):
         key_of("f", (request,), {})
+
+
+def row(**fields):
+    """A row as database drivers make it: each query has its own class, and all have the same name."""
+    return namedtuple("Row", fields)(**fields)
+
+
+def test_rows_whose_classes_share_a_name_keep_their_fields():
+    users, counts = loads(dumps([row(id=7, name="ann"), row(count=1)]))
+    assert (users._asdict(), counts._asdict()) == ({"id": 7, "name": "ann"}, {"count": 1})
+
+
+def test_a_row_is_read_without_its_class():
+    stored = dumps(row(id=7, day=date(2025, 1, 2)))
+    gc.collect()
+    assert loads(stored)._asdict() == {"id": 7, "day": date(2025, 1, 2)}
