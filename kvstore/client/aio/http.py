@@ -303,7 +303,7 @@ class _Connection(asyncio.Protocol):
     async def wait(self, what: _Until, until: float, clock: Clock | None = None) -> Failure | None:
         """Wait until the part `what` of the response has arrived, or until the time `until`. Return None
         on success. A timeout or cancellation closes the connection, unless `what` is `SOME` (a stream)."""
-        begun_at, is_there = self._loop.time(), self._is_there(what)
+        is_there = self._is_there(what)
         if not is_there and self._failure is None:
             self._awaited, self._waiter = what, self._loop.create_future()
             if self._pieces:
@@ -328,7 +328,7 @@ class _Connection(asyncio.Protocol):
             return self._failure
         if what is not _Until.SOME:
             self.close()
-        return Failure(Fault.TIMED_OUT, f"after {self._loop.time() - begun_at:.3g} s")
+        return Failure(Fault.TIMED_OUT, "")
 
     def take(self) -> bytes:
         """Remove and return the part of the body that has arrived."""

@@ -208,7 +208,7 @@ class Pool:
             _raise_if_interruption(error)
             if self._tls is not None and self._tls.is_refusal(error):
                 return Failure(Fault.NOT_SENT, describe_error(self._tls.readable(error)))
-            return _failure(error, effect.timeout_s)
+            return _failure(error)
         except BaseException:
             connection.close()
             raise
@@ -223,7 +223,7 @@ class Pool:
         except (OSError, ValueError) as error:
             connection.close()
             _raise_if_interruption(error)
-            return _failure(error, effect.timeout_s)
+            return _failure(error)
         except BaseException:
             connection.close()
             raise
@@ -439,9 +439,9 @@ def _raise_if_interruption(error: Exception) -> None:
         raise error
 
 
-def _failure(error: BaseException, timeout_s: float) -> Failure:
+def _failure(error: BaseException) -> Failure:
     if isinstance(error, TimeoutError):
-        return Failure(Fault.TIMED_OUT, f"after {timeout_s:.3g} s")
+        return Failure(Fault.TIMED_OUT, "")
     if isinstance(error, ValueError):
         return Failure(Fault.GARBLED, str(error))
     return Failure(Fault.LOST, describe_error(error))

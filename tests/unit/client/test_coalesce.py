@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -584,3 +586,33 @@ def test_a_burst_without_routes_ends_within_its_timeout_if_no_node_accepts_conne
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         assert runner.run(burst()) == ({Unavailable}, pytest.approx(4.9, abs=0.11))
+
+
+@pytest.mark.parametrize("call_count", [1, 2])
+def test_a_timeout_names_the_calls_time_and_not_what_was_left_of_it(call_count: int) -> None:
+    waiters = [Future[Any]() for _ in range(call_count)]
+    group = Group(0.0)
+    for waiter in waiters:
+        group.add(op.get("a"), 0, 5.0, waiter)
+    [part] = group.parts()
+    plan, now = send_part(known_core(), part, 5.0, Event(4.5, 0.5)), 4.5
+    with suppress(StopIteration):
+        effect = next(plan)
+        while True:
+            now += effect.timeout_s if isinstance(effect, Send) else effect.seconds
+            effect = plan.send(Event(now, 0.5, failure=Failure(Fault.TIMED_OUT, "")))
+    assert all(str(waiter.exception(0)).startswith("no answer within 5 s") for waiter in waiters)
+
+
+@pytest.mark.parametrize("kind", ["blocking", "asyncio"])
+def test_a_timeout_does_not_name_the_time_of_an_attempt(kind: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        endpoint = f"127.0.0.1:{silent.getsockname()[1]}"
+
+        async def get() -> None:
+            async with AsyncClient(endpoint, timeout=0.3, direct=False) as client:
+                await client.get("a")
+
+        with Client(endpoint, timeout=0.3, direct=False) as client, pytest.raises(Unavailable) as raised:
+            client.get("a") if kind == "blocking" else asyncio.run(get())
+    assert re.findall(r"[\d.]+ s\b", str(raised.value)) == ["0.3 s"]
