@@ -117,7 +117,8 @@ kill $joining; wait $joining
 """
 
 
-def test_a_secure_demo_knows_users_by_certificate_and_takes_a_node() -> None:
+def test_a_secure_demo_knows_users_by_certificate_and_takes_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVCTL_TOKEN_FILE", "/of/another/cluster")
     demo = [
         sys.executable,
         "-m",

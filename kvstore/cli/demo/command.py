@@ -163,6 +163,7 @@ def _run(command: str, cluster: _Cluster) -> int:
         "PATH": os.pathsep.join([*scripts, os.environ.get("PATH", os.defpath)]),
         "KVCTL_ENDPOINTS": cluster.endpoints,
         "KVCTL_CONTEXT": "",
+        "KVCTL_TOKEN_FILE": "",
         "REDIS_URL": cluster.redis_urls[0],
         **cluster.etcd_variables(),
     }
