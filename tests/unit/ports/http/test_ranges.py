@@ -523,6 +523,16 @@ def test_a_scan_of_single_keys_takes_no_range(query: str) -> None:
     assert node.ask("GET", f"/v1/kv?{query.format(cursor)}").status == 400
 
 
+def test_the_cursor_of_single_keys_continues_only_with_those_keys() -> None:
+    node = filled(8)
+    target = "/v1/kv?cursor=" + node.ask("GET", "/v1/kv?key=k000&key=k007&limit=1").content["next"]
+    assert [item["key"] for item in node.ask("GET", f"{target}&key=k007&key=k000").content["items"]] == [
+        "k007"
+    ]
+    for query in ("", "&count_only=1", "&key=k000&key=k003&key=k007"):
+        node.problem(node.ask("GET", target + query), 400, "invalid-argument")
+
+
 @pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(
