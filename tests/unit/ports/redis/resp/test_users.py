@@ -146,6 +146,17 @@ def test_only_the_mode_observe_takes_a_wrong_password(node, client, login):
     assert not reply().startswith("-")
 
 
+def test_an_empty_password_passes_only_while_authentication_is_not_on(node, client):
+    def reply():
+        client.connection.receive(b'AUTH default ""\r\n')
+        node.runtime.run(0.2)
+        return str(client.read()[0])
+
+    assert reply().startswith("-WRONGPASS")
+    set_mode(node, "off")
+    assert reply().endswith("OK")
+
+
 @pytest.mark.parametrize("grant", ["redis", "redis 16", "redis 01", "redis-pubsub a"])
 def test_malformed_grants_are_refused(grant):
     assert PortNode().ask_json("PUT", "/v1/roles/r", {"grants": [grant]}).status == 400
