@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.reserved import PROTECTED, REDIS_KEYS
 from kvstore.store import commands
+from kvstore.store.kv.queries import CountKeys
 from kvstore.store.queues.layout import Layout
 from kvstore.store.redis.space import PREFIXES
 from tests.support.api_node import ApiNode
@@ -124,6 +125,21 @@ def test_a_range_delete_takes_them_and_leaves_the_stores_keys(node, prefix):
             assert stored(node) == sorted({*ORDINARY, *OWN} - {*doomed})
             store(node, *doomed)
     assert stored(node) == sorted([*ORDINARY, *OWN])
+
+
+def test_the_count_of_a_range_delete_takes_each_shard_at_one_revision(node, monkeypatch):
+    """A count for each gap between the store's prefixes would take dozens of round trips."""
+    read, firsts = node.router.read, []
+
+    def noting(shard, query, *arguments, **options):
+        if isinstance(query, CountKeys) and "revision" not in query.options:
+            firsts.append(shard)
+        return read(shard, query, *arguments, **options)
+
+    monkeypatch.setattr(node.router, "read", noting)
+    store(node, *ONLY_DELETED)
+    assert node.ask("DELETE", "/v1/kv?prefix=").content["count"] == len(ORDINARY)
+    assert sorted(firsts) == sorted(node.router.shards())
 
 
 def test_a_key_among_the_stores_own_is_deleted_only_if_it_cannot_be_one():
