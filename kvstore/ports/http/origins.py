@@ -15,7 +15,7 @@ from kvstore.base.http.messages import Headers, Request
 from kvstore.errors import Denied
 
 _NOT_FOR_SALE: Final = re.compile(
-    r"[^.]*|[0-9.]+|\[.*\]"
+    r"[^.]*|localhost\.|[0-9.]+|\[.*\]"
     r"|.*\.(localhost|localdomain|local|internal|intranet|private|corp|home|home\.arpa|lan|test|svc)\.?"
 )
 """Hosts that public DNS does not resolve: single labels, IP addresses, and names in private domains (RFC
@@ -81,7 +81,7 @@ class HostNames:
         return (
             _NOT_FOR_SALE.fullmatch(host) is not None
             or any(fnmatchcase(host.removesuffix("."), each) for each in self._patterns)
-            or host in map(_host_of, self._own_addresses())
+            or any(host in (own, f"{own}.") for own in map(_host_of, self._own_addresses()))
         )
 
 

@@ -92,7 +92,10 @@ def page_at(host: str) -> dict[str, str]:
 
 @pytest.mark.parametrize(
     "host",
-    ["10.9.9.9:1", "[::ffff:1.2.3.4]:1", "kv", "kv.ns.svc:1", "kv.lan", "a.home.arpa.", "N2.example:80"],
+    [
+        *("10.9.9.9:1", "[::ffff:1.2.3.4]:1", "kv", "localhost.:1"),
+        *("kv.ns.svc:1", "kv.lan", "a.home.arpa.", "N2.example:80", "n2.example."),
+    ],
 )
 def test_a_page_at_a_name_that_no_other_site_can_have_may_write(host: str) -> None:
     node = ApiNode()
