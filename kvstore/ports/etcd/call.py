@@ -98,6 +98,7 @@ class EtcdCall:
         "_on_wake",
         "_received_count",
         "answer_bytes",
+        "arrived_s",
         "caller",
         "credentials",
         "is_open",
@@ -135,8 +136,9 @@ class EtcdCall:
         self.timeout_s = timeout_s
         self.requires_leader = requires_leader
         """True if the client sent the metadata `hasleader: true`."""
-        self.started_s = self.runs_since_s = port.now()
-        """`runs_since_s` is reset when the request has fully arrived and its handler starts."""
+        self.started_s = self.arrived_s = self.runs_since_s = port.now()
+        """`arrived_s` is reset when the request has fully arrived, and `runs_since_s` when its handler
+        starts."""
         self.request_bytes = 0
         """The size of a request that has not been decoded yet. The channel sets it."""
         self.shard: ShardId | None = None

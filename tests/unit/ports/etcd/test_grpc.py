@@ -441,6 +441,17 @@ def test_a_request_is_refused_if_its_connection_is_too_busy_to_deliver_it_in_tim
     assert (peer.status(1) is not None) == is_refused
 
 
+@pytest.mark.parametrize("method", ["Put", "Txn"])
+def test_a_slow_upload_is_no_sign_of_overload(node, method):
+    puts = [pb.PutRequest(key=b"%d" % number, value=bytes(100_000)) for number in range(8)]
+    request = puts[0] if method == "Put" else pb.TxnRequest(success=[{"request_put": put} for put in puts])
+    peer, content = Peer(node), prefixed(request)
+    peer.send(headers(1, method, grpc_timeout="5S") + data(1, content[:-1]))
+    peer.wait(4.7)
+    peer.send(data(1, content[-1:], ends=True))
+    assert (peer.status(1), node.router.shedding.overloads) == ((0, ""), {})
+
+
 def test_after_a_refused_upload_the_connections_window_is_narrow_for_a_while(node, monkeypatch):
     monkeypatch.setattr(
         node.router.shedding, "refusal", lambda _, start, end, *__: Overloaded() if end - start < 2 else None
