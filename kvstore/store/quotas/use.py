@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from kvstore.reserved import QUEUES, REDIS, SCHEDULES, prefix_end
+from kvstore.reserved import QUEUES, REDIS_KEYS, SCHEDULES, prefix_end
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.redis import space
@@ -60,7 +60,7 @@ def use_of(key: bytes, value_bytes: int | None) -> Use:
     collection counts as bytes but not as a key, and a database's internal records do not count."""
     if value_bytes is None:
         return NOTHING
-    if key.startswith(REDIS) and not space.is_named_key(key):
+    if key.startswith(REDIS_KEYS) and not space.is_named_key(key):
         return Use(len(key) + value_bytes, 0) if space.is_member(key) else NOTHING
     return Use(len(key) + value_bytes, 1)
 

@@ -70,3 +70,7 @@ def test_a_prepared_transaction_counts_until_it_is_decided(commit: bool) -> None
     assert machine.use_of(b"a") == Use(4, 1)
     machine.apply([_entry(machine, Decide(b"t", commit, True))])
     assert machine.use_of(b"a") == (Use(4, 1) if commit else Use())
+
+
+def test_a_users_own_key_below_the_prefix_of_redis_counts() -> None:
+    assert use.use_of(b"_redis/x", 100) == Use(108, 1)
