@@ -19,7 +19,7 @@ import msgspec
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import ConfirmRequired, NotApplied, OutcomeUnknown, WrongRoute
 from kvstore.reserved import GATEWAY, GATEWAY_TOKEN_ID_CHARS
-from kvstore.rules.access.grants import printable
+from kvstore.rules.access.grants import PRINTABLE_CHARS_MAX, printable
 from kvstore.wire.audit_messages import AuditLine, AuditReply, AuditRequest
 
 log = logging.getLogger("kvstore.audit")
@@ -197,6 +197,8 @@ def covers(line: AuditLine, key: bytes) -> bool:
     of different ranges does, excludes no key."""
     prefix, start, end = (_unescaped(line.facts.get(name, "")) for name in ("prefix", "start", "end"))
     key = _unescaped(_shown(key))  # The bounds are cut and escaped, so the key must be too.
+    if len(line.facts.get("end", "")) > PRINTABLE_CHARS_MAX:
+        end += b"\0"  # The end was cut, so a key that is cut to the same text may precede it.
     # To etcd, the end NUL means the end of all keys.
     return key.startswith(prefix) and start <= key and (end in (b"", b"\0") or key < end)
 

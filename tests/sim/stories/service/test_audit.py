@@ -86,6 +86,12 @@ def test_a_key_finds_the_ranges_in_which_it_lies_and_a_text_does_not() -> None:
     assert script.ask(N1, "GET", "/v1/audit?key=a&match=b").status == 400
 
 
+def test_a_key_finds_a_range_whose_bounds_differ_only_where_they_are_cut() -> None:
+    script, long = _started(), "x" * 300
+    script.ask(N2, "DELETE", f"/v1/kv?start={long}a&end={long}c&confirm=*")
+    assert [len(_lines(script, f"?key={key}")) for key in (f"{long}b", "x")] == [1, 0]
+
+
 def test_a_flag_s_line_tells_off_from_on_and_a_revoked_lease_has_one() -> None:
     script = _started()
     for body in (b'{"enabled": false}', b'{"enabled": true}'):
