@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
+from kvstore.node.moves.driver import Moves
 from tests.sim.__main__ import report, run_seed
 from tests.sim.checks.coverage import Coverage
 from tests.sim.planted.bugs import MUTATIONS
@@ -12,6 +13,7 @@ from tests.sim.planted.replay import replay
 from tests.sim.planted.verdicts import Verdict
 from tests.sim.runs.aim import Aim
 from tests.sim.runs.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S
+from tests.sim.runs.together.harm import NoHarm
 from tests.sim.runs.together.scenario import PARTS, Together
 from tests.support.shares import always
 
@@ -69,6 +71,22 @@ def test_the_summary_counts_the_pairs_that_were_at_work_together():
 def test_mechanisms_that_overlap_do_no_harm(seed):
     outcome = run_seed(seed, kind=Together)
     assert not outcome.failures, report(outcome, FAULT_PHASE_S) + " --together"
+
+
+@pytest.mark.slow
+def test_a_change_of_voters_is_not_excused_once_the_broken_link_could_be_noticed(monkeypatch):
+    """In this seed a leader removes a voter just after a link has broken. Here it waits half a second."""
+    keeps_majority, watch = Moves._keeps_majority, NoHarm.watch
+    checks: list[NoHarm] = []
+
+    def late_and_blind(self, replica, change):
+        since_s = checks[0]._world.now - checks[0].link_broke_at
+        return since_s > 0.5 if since_s < 3.0 else keeps_majority(self, replica, change)
+
+    monkeypatch.setattr(NoHarm, "watch", lambda self, process: checks.append(self) or watch(self, process))
+    monkeypatch.setattr(Moves, "_keeps_majority", late_and_blind)
+    outcome = run_seed(22420067, kind=Together)
+    assert any("has stopped taking writes" in each for each in outcome.failures), outcome.failures
 
 
 @pytest.mark.slow
