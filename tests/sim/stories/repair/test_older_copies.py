@@ -378,6 +378,27 @@ def test_an_older_copy_stops_also_if_the_peer_that_knows_does_not_hear_it():
     assert [(name, type(error)) for name, error in script.exits] == [(N3, OlderCopy)]
 
 
+def test_a_node_waits_for_an_older_copy_whose_questions_were_lost_until_the_operator_vouches():
+    script = serving()
+    image = Image(script.cluster, N3)
+    live_on(script)
+    script.kill(N2)
+    live_on(script)
+    assert script.put(N1, "k", "new").status == 200
+    script.cut_power(N1, N3)
+    image.put_back()
+    script.cut(N3, N2)
+    script.restart(N2, N3)
+    script.run(10.0)
+    assert [(name, type(error)) for name, error in script.exits] == [(N3, OlderCopy)]
+    script.restart(N1)
+    script.run(10.0)
+    assert waits(script, N1).startswith("waits for n3, ")
+    vouch(script, N1)
+    script.run_until(script.cluster.has_all_leaders, ELECTION_S, "a leader")
+    assert answer(script, N2) == "new"
+
+
 def test_a_copy_gives_no_second_vote_in_a_term():
     script = serving()
     image = Image(script.cluster, N3)
