@@ -110,6 +110,10 @@ class Fetch:
         return len(self.asked) + len(self.writing)
 
     @property
+    def bytes_left(self) -> int:
+        return 0 if self.manifest is None else total_bytes(self.manifest) - self.bytes_done
+
+    @property
     def waits_for_pace(self) -> bool:
         return self.is_prepared and not self.is_gone and bool(self.missing) and not self.on_the_way
 
@@ -266,7 +270,7 @@ class SnapshotReceiver:
         )
         self._note_progress(fetch)
         keep = {manifest.files[file].name for file, _chunk in kept}
-        needed = total_bytes(manifest) - fetch.bytes_done
+        needed = sum(each.bytes_left for each in self._fetches.values())  # The others take room too.
         prepare = partial(_prepare, self._files, fetch, manifest, keep, needed, self._kept_log_bytes())
         self._run(fetch, prepare, lambda: self._prepared(fetch))
 

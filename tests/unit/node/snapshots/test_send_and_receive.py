@@ -12,7 +12,7 @@ import pytest
 from kvstore.base.runtime.promises import gather
 from kvstore.base.runtime.protocols import Lane
 from kvstore.files import OsFiles
-from kvstore.node.snapshots.receiver import SnapshotReceiver
+from kvstore.node.snapshots.receiver import FREE_BYTES_MIN, SnapshotReceiver
 from kvstore.node.snapshots.sender import SnapshotSender
 from kvstore.node.snapshots.transfer import SnapshotSettings, Throttle
 from kvstore.raft.messages import Configuration, SnapshotMeta
@@ -448,6 +448,23 @@ def test_a_full_disk_fails_the_fetch_with_its_reason(
     transfer.runtime.run(2)
     assert "do not fit on the disk" in transfer.failed[0]
     assert not transfer.completed
+
+
+@pytest.mark.parametrize(("room_bytes", "fetched"), [(50_000, [1]), (61_000, [1, 2])])
+def test_a_fetch_leaves_room_for_what_the_others_still_lack(tmp_path, monkeypatch, room_bytes, fetched):
+    transfer = Transfer(tmp_path, msgspec.structs.replace(SMALL, bytes_per_s=20_000))
+
+    def free_bytes(_path):
+        return FREE_BYTES_MIN + room_bytes - sum(each.stat().st_size for each in tmp_path.glob("copy-*/*"))
+
+    monkeypatch.setattr(transfer.files, "free_bytes", free_bytes)
+    for shard in (1, 2):
+        transfer.sender.offer(shard, meta_at(9), transfer.checkpoint(str(shard), contents_of(shard, 30_000)))
+        transfer.receiver.fetch(shard, LEADER, meta_at(9), str(tmp_path / f"copy-{shard}"))
+        transfer.runtime.run(0.3)
+    transfer.runtime.run(5)
+    assert [shard for shard, _, _ in transfer.completed] == fetched
+    assert ["do not fit" in reason for reason in transfer.failed] == [True] * (2 - len(fetched))
 
 
 def test_pitfall_17_a_failure_at_any_step_of_the_disk_hands_nothing_over(
