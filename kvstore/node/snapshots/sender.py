@@ -29,7 +29,7 @@ from kvstore.node.snapshots.transfer import (
     chunk_count,
     chunk_length,
 )
-from kvstore.raft.messages import Configuration, SnapshotMeta
+from kvstore.raft.messages import SnapshotMeta
 from kvstore.types import LogIndex, NodeId, ShardId, Term
 from kvstore.wire import peer
 from kvstore.wire.snapshot_messages import (
@@ -76,7 +76,7 @@ class SnapshotSender:
         on_missing: Callable[[ShardId, NodeId], None] = lambda shard, node: None,
         throttle: Throttle | None = None,
         is_disputed: Callable[[ShardId], bool] = lambda shard: False,
-        has_lost_voter: Callable[[Configuration], bool] = lambda configuration: False,
+        has_lost_voter: Callable[[ShardId], bool] = lambda shard: False,
     ) -> None:
         self._has_lost_voter = has_lost_voter
         self._is_disputed = is_disputed
@@ -255,7 +255,7 @@ class SnapshotSender:
     def _rest_s(self, begun_at: float) -> float:
         """All transfers share one pace, so none pauses for clients while one of them is urgent."""
         now, offers = self._runtime.now(), self._checkpoints.values()
-        if any(each.is_replacement or self._has_lost_voter(each.meta.configuration) for each in offers):
+        if any(each.is_replacement or self._has_lost_voter(each.shard) for each in offers):
             return 0.0
         return self._throttle.rest_s(now, now - begun_at)
 

@@ -13,7 +13,9 @@ from chaos.checkers.linearizability import check
 from chaos.history import History
 from kvstore.node.meta.cluster_map import DesiredPlacement
 from kvstore.node.scrub import reading
+from kvstore.node.snapshots.receiver import SnapshotReceiver
 from kvstore.node.snapshots.transfer import Throttle
+from kvstore.raft.membership import Change
 from kvstore.types import META_SHARD, NodeId, node_of
 from tests.sim.clients.key_clients import Client
 from tests.sim.stages.move_story import MoveStory
@@ -60,6 +62,25 @@ def test_a_copy_slows_down_for_clients_unless_it_replaces_a_lost_voter(story, is
     assert story.process(story.target).node.replicas.snapshots.installed == 1
     assert bool(rests) != is_lost
     assert pauses - {reading.BACKGROUND} == {reading.NONSTOP if is_lost else reading.URGENT}
+
+
+@pytest.mark.slow
+def test_a_sender_pauses_for_clients_again_once_the_lost_voter_is_removed(monkeypatch):
+    monkeypatch.setattr(Throttle, "rest_s", lambda *_: 1.0)
+    monkeypatch.setattr(SnapshotReceiver, "on_chunk", lambda *_: None)
+    story = MoveStory()
+    cut_logs(story)
+    story.stop(story.victim)
+    story.set_placement(story.goal)
+    replicas, leader = story.leader().node.replicas, story.leader().node.host.replicas[SHARD]
+    sender = replicas.snapshots.sender
+    story.until(lambda: sender.checkpoint(SHARD) is not None)
+    checkpoint = sender.checkpoint(SHARD)
+    assert sender._rest_s(0.0) == 0.0
+    lost = tuple(each for each in checkpoint.configuration.voters if node_of(each) == story.victim)
+    story.leader().runtime.call_soon(replicas.moves.propose, leader, Change(removed=lost))
+    story.until(lambda: story.victim not in story.voters())
+    assert (sender.checkpoint(SHARD), sender._rest_s(0.0)) == (checkpoint, 1.0)
 
 
 def test_an_only_replica_moves() -> None:

@@ -120,7 +120,7 @@ class Transfer:
             settings,
             on_missing=lambda *arguments: self.missing.append(arguments),
             throttle=self.throttle.get(node),
-            has_lost_voter=self.short_of_a_voter.__contains__,
+            has_lost_voter=lambda shard: sender.checkpoint(shard).configuration in self.short_of_a_voter,
         )
 
         def receive(source: NodeId, message: PeerMessage) -> None:
