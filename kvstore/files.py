@@ -162,10 +162,14 @@ def read_atomic(files: Files, path: str) -> bytes:
     return files.read(path)
 
 
-def make_private(directory: str) -> None:
+def make_private(directory: str, own_folders: tuple[str, ...]) -> None:
     """Take all rights to a directory and its entries from everybody but their owner. What this process may
-    not change stays as it is, such as the root of a volume."""
-    for path in (directory, *(entry.path for entry in os.scandir(directory))):
+    not change stays as it is, such as the root of a volume. So does the target of a symbolic link, which
+    others may need, unless the link's name is in `own_folders`."""
+    entries = [
+        each.path for each in os.scandir(directory) if each.name in own_folders or not each.is_symlink()
+    ]
+    for path in (directory, *entries):
         with suppress(OSError):
             if (mode := os.stat(path).st_mode) & 0o077:
                 os.chmod(path, mode & 0o7700)

@@ -139,3 +139,20 @@ def test_a_start_takes_the_directory_of_an_earlier_release_from_its_group(tmp_pa
         assert not [each for each in entries if each.stat().st_mode & 0o077]
         for each in entries:
             each.chmod(each.stat().st_mode | 0o050)
+
+
+@pytest.mark.slow
+def test_a_start_follows_only_the_links_to_the_nodes_own_folders(tmp_path):
+    node, data = Process(tmp_path), tmp_path / "data/n1"
+    with node.running() as process:
+        node.wait_until_ready(process)
+    (data / "wal").rename(tmp_path / "wal")
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "ca.crt").touch()
+    modes = {"wal": 0o700, "logs": 0o755, "ca.crt": 0o755}
+    for name in modes:
+        (tmp_path / name).chmod(0o755)
+        (data / name).symlink_to(tmp_path / name)
+    with node.running() as process:
+        node.wait_until_ready(process)
+    assert {name: (tmp_path / name).stat().st_mode & 0o777 for name in modes} == modes
