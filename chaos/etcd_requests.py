@@ -50,13 +50,13 @@ def _get(key: str) -> Generator[tuple[str, Json], Json, Json | None]:
     return _first((yield "Range", {"key": _bytes(key)}))
 
 
-def _put_if(key: str, value: str, revision: int) -> Calls:
-    """An absent key has the revision 0."""
+def _put_if(key: str, value: str, revision: int, read: Json | None = None) -> Calls:
+    """An absent key has the revision 0. `read` replaces the Range that reads the key after a conflict."""
     named = {"key": _bytes(key)}
     txn = {
         "compare": [{**named, "target": "MOD", "result": "EQUAL", "mod_revision": revision}],
         "success": [{"request_put": {**named, "value": _bytes(value)}}],
-        "failure": [{"request_range": named}],
+        "failure": [{"request_range": read or named}],
     }
     response = yield "Txn", txn
     if response.get("succeeded"):
@@ -66,11 +66,14 @@ def _put_if(key: str, value: str, revision: int) -> Calls:
 
 
 def _increment(key: str, by: int) -> Generator[tuple[str, Json], Json, Json]:
-    """etcd has no increment, so its clients read, and write if the key is unchanged."""
+    """etcd has no increment, so its clients read, and write if the key is unchanged. The key is read as
+    the oldest of a range, as at a mutex, which the nodes answer from their cache of ranges."""
+    read = {"key": _bytes(key), "range_end": _bytes(f"{key}\0"), "limit": 1}
+    read |= {"sort_target": "CREATE", "sort_order": "ASCEND"}
     while True:
-        item = (yield from _get(key)) or {"value": "0", "revision": 0}
+        item = _first((yield "Range", read)) or {"value": "0", "revision": 0}
         value = int(item["value"]) + by
-        outcome, result = yield from _put_if(key, str(value), item["revision"])
+        outcome, result = yield from _put_if(key, str(value), item["revision"], read)
         if outcome == "ok":
             return {"value": value, "revision": result["revision"]}
 

@@ -43,6 +43,7 @@ from kvstore.types import LogIndex
 
 # Imported only for type checking, because these modules import this one.
 if TYPE_CHECKING:
+    from kvstore.store.etcd.range_cache import RangeCache
     from kvstore.store.kv.compaction import Compaction
     from kvstore.store.leases.apply import EndedCount
     from kvstore.store.restore.apply import Restoring
@@ -108,6 +109,7 @@ class WriteBatch:
         "others_bytes",
         "pause_at",
         "pending",
+        "range_cache",
         "restoring",
         "revision",
         "seal",
@@ -125,8 +127,9 @@ class WriteBatch:
     compaction: Compaction
     transient: TransientKeys
     history_size: HistorySize | None
+    range_cache: RangeCache
     on_overflow: Callable[[str], None] | None
-    """`Machine` sets these four after it has created the batch."""
+    """`Machine` sets these five after it has created the batch."""
 
     def __init__(
         self,
@@ -338,6 +341,10 @@ class WriteBatch:
                 break
         self.work += byte_count // BYTES_PER_WORK
         return page, following
+
+    def written_between(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yields this batch's writes in a range, in the order of their keys. None stands for a deletion."""
+        return ((key, self.get(key)) for key in sorted(self._written_between(start, end)))
 
     def _with_writes(
         self, stored: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes

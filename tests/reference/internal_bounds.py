@@ -199,6 +199,7 @@ store.engine.head_cache: RECORD_BYTES_MAX
 store.engine.rocks: TABLES_MAX BUFFER_BYTES_MIN
 store.etcd.evaluation: KEPT_BYTES_MAX DELETED_KEYS_MAX
 store.etcd.pages: PAGE_COST_MAX FIRST_PAGE_COST_MAX
+store.etcd.range_cache: RANGES_MAX ROWS_MAX BYTES_MAX
 store.expiry: EXPIRED_MAX
 store.format.records: INLINE_BYTES_MAX HEAD_VALUE_BYTES_MAX
 store.journal: COMMITS_MAX LEASES_MAX

@@ -118,7 +118,7 @@ class Trim:
         """Drop in-memory entries and cached keys. `Maintenance` later reclaims the entries' log segments."""
         for replica in self._host.replicas.values():
             self._maintenance.cut(replica, self.settings.memory_log_bytes_max)
-            replica.machine.clear_head_cache()
+            replica.machine.clear_caches()
 
     def _release(self) -> None:
         host = self._host

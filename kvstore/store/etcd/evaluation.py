@@ -13,8 +13,9 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, Protocol
 
-from kvstore.store.etcd import selection, tree
+from kvstore.store.etcd import range_cache, selection, tree
 from kvstore.store.etcd.ops import TreeResult
+from kvstore.store.etcd.range_cache import CachedRange
 from kvstore.store.etcd.space import PREFIX, KeyValue, lease_id, row_of, stored_range
 from kvstore.store.etcd.tree import Compare, Delete, Put, Range, Tree, Txn
 from kvstore.store.format import keys, records
@@ -94,7 +95,8 @@ class _Chosen(NamedTuple):
 
 class Evaluation:
     """Runs one tree. `read_page` reads the beginning of a range at a revision; without it, ranges at the
-    newest revision are read whole, and earlier ones are left for the caller to read."""
+    newest revision are read whole, and earlier ones are left for the caller to read. `find_cached` returns a
+    range as `tablet` has it, if that is cached."""
 
     def __init__(
         self,
@@ -103,11 +105,14 @@ class Evaluation:
         *,
         is_large: bool = False,
         is_counting: bool = False,
+        find_cached: Callable[[Range], CachedRange | None] = lambda request: None,
     ) -> None:
         self._is_large = is_large
         self._is_counting = is_counting
         self._tablet = tablet
         self._read_page = read_page
+        self._find_cached = find_cached
+        self._last_request: Range | Put | Delete | None = None
         self.writes: dict[bytes, bytes | None] = {}
         """The new head of each key that the tree has changed, or None if it has deleted the key."""
         self.kept: dict[bytes, bytes] = {}
@@ -128,6 +133,7 @@ class Evaluation:
             if isinstance(root, Txn):
                 leaves: list[Range | Put | Delete] = []
                 chosen = yield from self._choose(root, leaves)
+                self._last_request = leaves[-1] if leaves else None
                 yield from self._check(leaves)
                 response = yield from self._run(chosen)
             else:
@@ -275,7 +281,7 @@ class Evaluation:
             # The cost of reading history depends on its layout, which must not decide a result.
             return [self._revision, [], 0, request.key]
         if self._is_counting and request.range_end:
-            return (yield from self._counted_range(request))
+            return self._cached_range(request) or (yield from self._counted_range(request))
         rows = []
         values = self._tablet if selection.needs_values(request) else records.NO_VALUES
         for key, head in self._heads(request.key, request.range_end, is_copied=True):
@@ -284,6 +290,23 @@ class Evaluation:
                 yield
         wanted = [] if request.count_only else selection.candidates(request, rows)
         return [self._revision, wanted, len(rows), None]
+
+    def _cached_range(self, request: Range) -> Packed | None:
+        """Answers like `_counted_range`, or returns None. It counts nothing against the limits. So it answers
+        only if no request follows, and if even the largest cached range would stay within them. A scan meets
+        the stored keys and the tree's own, and each of the two kinds fits into a cached range."""
+        if not (
+            request is self._last_request
+            and range_cache.is_worth_caching(request)
+            and len(self.writes) <= range_cache.ROWS_MAX
+            and self._read_keys + SCAN_COST + 2 * range_cache.ROWS_MAX <= READ_KEYS_MAX
+            and self._read_bytes + 2 * range_cache.BYTES_MAX <= READ_BYTES_MAX
+            and self._visited_bytes + 2 * range_cache.BYTES_MAX <= VISITED_BYTES_MAX
+        ):
+            return None
+        stored = self._find_cached(request)
+        cached = stored and stored.after((keys.HEAD + key, head) for key, head in self.writes.items())
+        return None if cached is None else cached.response(request, self._revision)
 
     def _counted_range(self, request: Range) -> Steps[Packed]:
         """Evaluates a Range, keeping in memory only the rows that may be returned. The response also needs

@@ -28,7 +28,7 @@ class Rotting(Script):
         for process in self.cluster.processes.values():
             for replica in process.replicas():
                 replica.core.compact(replica.machine.flush()())
-                replica.machine.clear_head_cache()
+                replica.machine.clear_caches()
 
     def rot(self, node: NodeId, number: int = 60, shard: int = 0) -> bool:
         """Flips a bit in the head of a cold key, which follows its change record. False if it is in none."""

@@ -55,7 +55,7 @@ def set_mark(replica: Replica, key: str, mark: bytes) -> None:
     engine = replica.machine.engine
     engine.write({keys.HEAD + key.encode(): _head(replica, key)[: -len(mark)] + mark})
     engine.flush()
-    replica.machine.clear_head_cache()
+    replica.machine.clear_caches()
 
 
 def _head(replica: Replica, key: str) -> bytes:

@@ -238,7 +238,7 @@ def test_slices_change_nothing_and_readers_between_them_see_whole_entries(
         # Between two slices, other shards use the cache and an idle node empties it.
         budget.grow(7)
         if len(log) % 5 == 0:
-            machine.clear_head_cache()
+            machine.clear_caches()
     assert_alike([whole, sliced])
 
 

@@ -10,6 +10,7 @@ from kvstore.node.watch.tail import Tail
 from kvstore.ports.etcd.api import status
 from kvstore.ports.etcd.service.space import Space
 from kvstore.ports.etcd.service.watches import Watch
+from kvstore.store.etcd.range_cache import RangeCache
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
@@ -63,4 +64,14 @@ def etcd_watch_begins_late() -> Iterator[None]:
 )
 def etcd_progress_runs_ahead() -> Iterator[None]:
     with patch.object(Tail, "progress", lambda tail: tail.feed.revision + 1):
+        yield
+
+
+@planted(
+    0,
+    "a cached range does not get the writes to its keys",
+    aim=Aim("etcd", faults=(), clients=(), nodes=3, fault_s=3),
+)
+def etcd_cached_range_is_stale() -> Iterator[None]:
+    with patch.object(RangeCache, "settle"):
         yield

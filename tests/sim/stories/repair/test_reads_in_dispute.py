@@ -33,7 +33,7 @@ class Story(Stage, Rotting):
         machine = self.replica(N2).machine
         heads = machine.engine.scan(HEAD, HEAD + b"\xff\xff")
         machine.engine.write({key: head.replace(RIGHT, WRONG) for key, head in heads})
-        machine.clear_head_cache()
+        machine.clear_caches()
 
     def redis(self, node: NodeId, *words: bytes) -> bytes:
         sent = Sent(self, node, [list(words)], 0)

@@ -31,7 +31,7 @@ def diverge(script: Script, node: NodeId) -> None:
     script.world.after_event = lambda: None
     machine = script.replica(node).machine
     machine._engine.write({b"hk0": machine._engine.get(b"hk0")[:-1] + b"!"})
-    machine.clear_head_cache()
+    machine.clear_caches()
     assert script.put(N1, "k0", "next").status == 200
 
 

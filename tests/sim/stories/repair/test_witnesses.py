@@ -463,7 +463,7 @@ def test_a_snapshot_that_has_lost_a_key_is_noticed(lost: str, is_written_again: 
     story.kill(N2, N3)
     machine = story.replica(N1).machine
     machine.engine.write({b"h" + lost.encode(): None})
-    machine.clear_head_cache()
+    machine.clear_caches()
     story.restart(N2)
     story.run_until(story.cluster.has_all_leaders, 10.0, "a leader")
     story.lead(N1)
