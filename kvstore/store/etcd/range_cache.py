@@ -29,9 +29,13 @@ RANGES_MAX: Final = 8
 ROWS_MAX: Final = 3000
 BYTES_MAX: Final = 1 << 20
 """A range with more keys, or more bytes of keys and records, is not cached."""
-RECORDS_PER_ROW: Final = 32
-"""Checking this many written records against a range takes about as long as reading one of its keys. An
-unused range is dropped once those checks have cost as much as reading it again."""
+MISSES_PER_FILL: Final = 17
+"""Only one miss in this many reads its range into the cache. That bounds the waste on ranges that do not fit,
+or are not asked for again. It is a prime, so that ranges that take turns all get their chance."""
+CHECKS_PER_ROW: Final = 32
+SEEK_ROWS: Final = 8
+"""Reading a key takes as long as checking 32 written records against a range, and a seek as long as reading 8
+keys. A range is dropped once keeping it up to date since its last use has cost as much as reading it."""
 
 _NAME_AT: Final = len(keys.HEAD + PREFIX)
 _name_of: Final = itemgetter(0)
@@ -58,10 +62,14 @@ class CachedRange:
         self.start, self.end = start, end
         self.rows: list[Packed] = []
         """Each is a `KeyValue`, in the order of the keys. A row is replaced, but never changed."""
-        self.idle_records = 0
-        """The records that the tablet has got since the range was last used."""
+        self.upkeep_rows = 0.0
+        """What writes have cost since the range was last used. The unit is the time to read one key."""
         self._sizes: dict[bytes, int] = {}
         self._byte_count = 0
+
+    @property
+    def is_worth_keeping(self) -> bool:
+        return self.upkeep_rows <= SEEK_ROWS + len(self.rows)
 
     def response(self, request: Range, revision: int) -> Packed:
         """Returns a `RangeResponse`. Its rows are copies, because `selection.py` drops values in place."""
@@ -72,15 +80,18 @@ class CachedRange:
         """Returns a copy that has these writes too, or None if that cannot be cached."""
         copy = CachedRange(self.start, self.end)
         copy.rows, copy._sizes, copy._byte_count = list(self.rows), dict(self._sizes), self._byte_count
-        return copy if copy.write(heads) else None
+        return copy if copy.write(self.own(heads)) else None
+
+    def own(self, heads: Heads) -> list[tuple[bytes, bytes | None]]:
+        """Returns the writes that lie in the range."""
+        start, end = self.start, self.end
+        return [each for each in heads if start <= each[0] < end]
 
     def write(self, heads: Heads) -> bool:
-        """Takes the writes that lie in the range. Returns False if the range outgrows a limit, or gets a
-        value that is stored apart. It is then incomplete, and must be dropped."""
-        start, end, rows, sizes = self.start, self.end, self.rows, self._sizes
+        """Takes writes that lie in the range. Returns False if the range outgrows a limit, or gets a value
+        that is stored apart. It is then incomplete, and must be dropped."""
+        rows, sizes = self.rows, self._sizes
         for key, head in heads:
-            if not start <= key < end:
-                continue
             at = bisect_left(rows, key[_NAME_AT:], key=_name_of)
             if key in sizes:
                 self._byte_count -= sizes.pop(key)
@@ -100,24 +111,29 @@ class RangeCache:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.ranges: dict[tuple[bytes, bytes], CachedRange] = {}
-        """By their bounds, least recently used first."""
+        """By their bounds."""
+        self._miss_count = 0
 
     def find(self, request: Range) -> CachedRange | None:
-        """Returns the request's range as the tablet has it, and reads it if it is not cached yet. None means
-        that it cannot be cached."""
-        bounds = stored_range(request.key, request.range_end)
-        found = self.ranges.pop(bounds, None) or self._read(*bounds)
-        if found is not None:
-            found.idle_records, self.ranges[bounds] = 0, found
-            if len(self.ranges) > RANGES_MAX:
-                del self.ranges[next(iter(self.ranges))]
+        """Returns the request's range as the tablet has it, or None if the caller must read it."""
+        bounds, ranges = stored_range(request.key, request.range_end), self.ranges
+        if (found := ranges.get(bounds)) is not None:
+            found.upkeep_rows = 0.0
+            return found
+        self._miss_count += 1
+        if self._miss_count % MISSES_PER_FILL == 0 and (found := self._read(*bounds)) is not None:
+            ranges[bounds] = found
+            if len(ranges) > RANGES_MAX:
+                del ranges[min(ranges, key=lambda each: len(ranges[each].rows))]
         return found
 
     def settle(self, written: Mapping[bytes, bytes | None]) -> None:
         """Call this with each batch that the tablet has got."""
         for bounds, cached in list(self.ranges.items()):
-            cached.idle_records += len(written)
-            if cached.idle_records > RECORDS_PER_ROW * len(cached.rows) or not cached.write(written.items()):
+            cached.upkeep_rows += len(written) / CHECKS_PER_ROW
+            heads = cached.own(written.items()) if cached.is_worth_keeping else []
+            cached.upkeep_rows += len(heads)
+            if not (cached.is_worth_keeping and cached.write(heads)):
                 del self.ranges[bounds]
 
     def _read(self, start: bytes, end: bytes) -> CachedRange | None:

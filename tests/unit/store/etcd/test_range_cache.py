@@ -23,6 +23,11 @@ OPEN = EtcdOpen(1_000_000, 3_600_000)
 OWNER = Range(b"m/", b"m0", limit=1, sort_order=ASCENDING, sort_target=BY_CREATE)
 
 
+@pytest.fixture(autouse=True)
+def every_miss_fills(monkeypatch):
+    monkeypatch.setattr(range_cache, "MISSES_PER_FILL", 1)
+
+
 def all_of(*requests):
     return EtcdCountingTxn(Txn([], list(requests), []))
 
@@ -149,11 +154,29 @@ def test_a_batch_that_the_disk_refuses_leaves_no_trace(tablet):
     assert names(tablet) == [b"m/998"]
 
 
-def test_the_cache_stays_within_its_bounds_and_drops_what_is_not_used(tablet):
-    cache = crowded(tablet, 2).machine.range_cache
+def test_small_ranges_do_not_displace_a_crowd(tablet):
+    cache = crowded(tablet, 20).machine.range_cache
+    names(tablet)
     for number in range(2 * range_cache.RANGES_MAX):
-        read(tablet, Range(b"m/", b"n%d" % number, 1, 0, ASCENDING, BY_CREATE))
-    assert len(cache.ranges) == range_cache.RANGES_MAX
-    for _ in range(2 * range_cache.RECORDS_PER_ROW):
-        tablet.put(b"other", b"")
-    assert not cache.ranges
+        read(tablet, Range(b"n", b"n%d" % number, 1, 0, ASCENDING, BY_CREATE))
+    sizes = sorted(len(each.rows) for each in cache.ranges.values())
+    assert (len(sizes), sizes[-1]) == (range_cache.RANGES_MAX, 20)
+
+
+@pytest.mark.parametrize(("key", "kept_count", "dropped_count"), [(b"m/999", 10, 30), (b"other", 30, 1000)])
+def test_an_unused_range_goes_sooner_if_the_writes_are_its_own(tablet, key, kept_count, dropped_count):
+    cache = crowded(tablet, 20).machine.range_cache
+    for count in (kept_count, dropped_count):
+        names(tablet)
+        for _ in range(count):
+            tablet.run(all_of(Put(key)))
+        assert len(cache.ranges) == (count == kept_count)
+
+
+def test_a_range_that_does_not_fit_is_seldom_read_in_vain(tablet, monkeypatch):
+    monkeypatch.undo()
+    monkeypatch.setattr(range_cache, "BYTES_MAX", 100)
+    with patch.object(crowded(tablet, 20).machine.engine, "scan", wraps=tablet.machine.engine.scan) as scan:
+        for _ in range(2 * range_cache.MISSES_PER_FILL):
+            assert names(tablet) == [b"m/999"]
+    assert scan.call_count == 2 * range_cache.MISSES_PER_FILL + 2
