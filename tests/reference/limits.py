@@ -574,7 +574,7 @@ GROUPS = {
             "an error",
         ),
         (
-            "their names, and the values that it returns or copies",
+            "their names, and the values that it returns, sorts, filters or copies",
             "store.etcd.evaluation:READ_BYTES_MAX",
             "an error",
         ),
