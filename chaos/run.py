@@ -214,13 +214,16 @@ class _Run:
             (now := _now()) < end
             or (
                 now < end + plan.faults_s
-                and (self._is_one_left() or self._done_since(first) < plan.successes_min)
+                and (self._is_one_left() or self._hidden() or self._done_since(first) < plan.successes_min)
             )
         ):
             # Draw without replacement, so that every kind occurs once before any occurs twice.
             if not bag:
                 bag = self._rng.sample(self._nemeses, len(self._nemeses))
-            chosen = [bag.pop() for _ in range(min(len(bag), self._rng.randint(1, plan.at_once_max)))]
+            if now >= end and not self._is_one_left() and (hidden := self._hidden()):
+                chosen = [self._rng.choice(hidden)]
+            else:
+                chosen = [bag.pop() for _ in range(min(len(bag), self._rng.randint(1, plan.at_once_max)))]
             begun: list[tuple[Nemesis, Fault]] = []
             for nemesis in chosen:
                 fault = await self._begin(nemesis)
@@ -275,6 +278,11 @@ class _Run:
 
     def _is_one_left(self) -> bool:
         return not all(nemesis.is_finished for nemesis in self._nemeses)
+
+    def _hidden(self) -> list[Nemesis]:
+        """The kinds that have too often had no effect. Another fault may have hidden it, as a kill does
+        that of a full disk. So they are injected alone when the run's time is over."""
+        return [nemesis for nemesis in self._nemeses if _ineffective([nemesis.kind], nemesis.faults)]
 
     async def _read_everything(self) -> None:
         begun, reads = _now(), self._workload.final_reads()

@@ -1,6 +1,7 @@
 """Verdicts of chaos runs: a run that tested nothing is inconclusive, and never passes."""
 
 import random
+import time
 from collections import Counter
 from pathlib import Path
 
@@ -152,3 +153,36 @@ async def test_a_tool_that_fails_is_no_violation_and_a_node_that_misbehaves_is_o
         found = await run(cluster, plan, [nemesis], None, lambda text: None)
     assert found.exit_code == code
     assert word in "\n".join((*found.wrong, *found.reasons))
+
+
+class Hidden(Nemesis):
+    """If it has `others`, it has no effect the first time, and later only while none of them goes on."""
+
+    def begin(self, now_s: float) -> Fault | None:
+        return self._fault(now_s, "n1")
+
+    def end(self, fault: Fault, now_s: float) -> None:
+        others = [each for nemesis in self.others for each in nemesis.faults]
+        is_alone = all(0 < each.ended <= fault.begun for each in others)
+        fault.ended, fault.effects = now_s, int(not self.others or (is_alone and len(self.faults) > 1))
+
+
+@pytest.mark.slow
+async def test_a_fault_that_another_has_hidden_is_injected_again_alone(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(WORKLOADS, "reading", Reading)
+    async with scripted(lambda arrived: Answer(404, {"code": "not-found"})) as server:
+        cluster = Silent(Path(), ["n1"], {"n1": server.address}, shards=1)
+        kill, disk = (Hidden(cluster, random.Random(1)) for _ in range(2))
+        kill.kind, kill.others, disk.kind, disk.others = "kill", [], "disk", [kill]
+        # The clock jumps to the end of the run's time once both have occurred.
+        monkeypatch.setattr(
+            "chaos.run._now", lambda: time.monotonic() + 1000 * bool(kill.faults and disk.faults)
+        )
+        plan = Plan(
+            workload="reading", nemeses=("kill", "disk"), faults_s=1000, seed=1, clients=2, quiet_s=0.05,
+            fault_s=(0, 0.01), pause_s=(0, 0.01), successes_min=0,
+        )  # fmt: skip
+        found = await run(cluster, plan, [kill, disk], None, lambda text: None)
+    assert ([each.effects for each in disk.faults], len(kill.faults), found.reasons) == ([0, 1, 1], 1, [])
