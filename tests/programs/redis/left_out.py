@@ -27,7 +27,7 @@ NOT_BUILT = {
 """Maps a reason to the commands that it explains."""
 
 DIFFERENCES = {
-    "AUTH succeeds while users are off": "test_auth",
+    "a group's lag is exact, also after a wrong ENTRIESREAD": "test_xgroup_setid",
     "CONFIG GET has only the settings that clients ask for": (
         "test_config_get test_config_get_multi_params test_slowlog_get test_slowlog_get_limit "
         "test_slowlog_length"
