@@ -60,7 +60,9 @@ async function check(fields, submitter) {
   const body = token ? asGateway(given, token) : given;
   // These come first, so that their failure cannot hide the verdict of a charge.
   const patterns = body.endpoint && !body.endpoint.startsWith("/") ? { tried: [] } : await tryPatterns(body);
-  const verdict = await (submitter?.name === "charge" ? written(() => post("check", body)) : post("peek", body));
+  // A node refuses a bare path whose method matters. The patterns have tried those methods, so this tries the rest.
+  const rest = body.endpoint && patterns.tried.length ? { ...body, endpoint: `OTHER ${body.endpoint}` } : body;
+  const verdict = await (submitter?.name === "charge" ? written(() => post("check", body)) : post("peek", rest));
   const rows = verdict.limits.map((each) => [brief(each.policy), ...numbersOf(each)]);
   const nothing = `No policy ${patterns.tried.length ? "for all endpoints " : ""}applies to this request.`;
   const routes = token && list(token.allowed_routes);
