@@ -52,12 +52,24 @@ class Steps:
     def run(self, call, act):
         self.act, self.where = act, None
         gc.disable()  # The finalizers that it runs are no steps of this call.
+        self.report, sys.unraisablehook = sys.unraisablehook, self.on_unraisable
         sys.setprofile(self)
         try:
             return call()
         finally:
             sys.setprofile(None)
+            sys.unraisablehook = self.report
             gc.enable()
+
+    def on_unraisable(self, unraisable):
+        """Closing a generator expression, as after `any`, looks like its resumption to a profile function.
+        But it runs no code, so no signal can strike there."""
+        is_closing = (unraisable.err_msg or "").startswith("Exception ignored while closing generator")
+        if is_closing and re.match(r"at call in \S+:<genexpr> ", self.where or ""):
+            self.where = None
+            self.struck_count -= 1
+        else:
+            self.report(unraisable)
 
     def __call__(self, frame, event, _):
         if event not in ("call", "c_return"):
