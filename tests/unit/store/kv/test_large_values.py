@@ -58,7 +58,7 @@ def all_reads(tablet):
         [tablet.scan(revision=revision) for revision in range(first, machine.revision + 1)],
         ask_packed(machine, ["changes", first, {"prev": True}]),
         ask_packed(machine, ["changed_rows", first, 0, machine.revision, [], []]),
-        page_of(machine.engine, b"k", b""),
+        page_of(machine.engine, [b"k"], b""),
     )
 
 
