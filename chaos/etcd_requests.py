@@ -15,7 +15,12 @@ Json = dict[str, Any]
 Calls = Generator[tuple[str, Json], Json, tuple[Outcome, Any]]
 """Yields a method's name and its request, and is sent the response. Returns the outcome and the result."""
 
-_REFUSALS = ("etcdserver: no leader", "etcdserver: too many requests", "etcdserver: mvcc: database space")
+_REFUSALS = (
+    "etcdserver: no leader",
+    "etcdserver: too many requests",
+    "etcdserver: mvcc: database space",
+    "kvstore: this node waits for the other founders",
+)
 
 
 def outcome_of(error: str) -> Outcome | None:

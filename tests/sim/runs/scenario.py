@@ -527,7 +527,12 @@ class Scenario:
             share = held // max(1, len(process.node.host.replicas)) + LARGE_ENTRY_BYTES
             for replica in process.replicas():
                 core = replica.core
-                if core.log_index_before_last_bytes(share) > core.first_index:
+                # The empty entries of elections cause no flush, and stay in the log until the next one.
+                is_cut = (
+                    core.first_index > replica.machine.durable_applied and not replica.disk.unflushed_bytes
+                )
+                kept_from = core.log.evicted_index if is_cut else 0
+                if core.log_index_before_last_bytes(share) > max(core.first_index, kept_from):
                     found.append(f"{name} keeps too long a log of shard {replica.shard}")
         return found
 
