@@ -27,6 +27,9 @@ class KillZone(Kill):
         """Whether the run has no other faults. Then every shard must keep a leader, if the layout allows."""
 
     def begin(self, now_s: float) -> Fault | None:
+        if self.is_alone:
+            # Otherwise two zones are down at once, and a node may start with no witness of its stop running.
+            self.cluster.wait_until_served(ELECTIONS_S)
         fault = super().begin(now_s)
         if fault is not None and self.is_alone and self._can_survive():
             self.cluster.wait_until(
