@@ -109,3 +109,17 @@ def test_a_rejected_caller_is_tried_as_shown_and_the_verdict_names_its_policies(
         press(page, "Try")
         expect(outcome).to_contain_text(verdict)
     api("DELETE", "/v1/limits/policies/reports")
+
+
+def test_a_path_that_needs_no_method_is_tried_as_it_is(page, api):
+    api("PUT", "/v1/limits/policies/pages", {"by": "endpoint", "rate": "1/hour"})
+    shadow = {"by": "user", "rate": "9/hour", "endpoints": ["POST /drafts"], "shadow": True}
+    api("PUT", "/v1/limits/policies/drafts", shadow)
+    api("POST", "/v1/limits/check", {"user": "ann", "endpoint": "/drafts"})
+    page.goto("#/policies")
+    page.get_by_label("User").fill("ann")
+    page.get_by_label("Endpoint", exact=True).fill("/drafts")
+    press(page, "Try")
+    expect(page.get_by_role("status")).to_contain_text("Rejected by pages")
+    api("DELETE", "/v1/limits/policies/pages")
+    api("DELETE", "/v1/limits/policies/drafts")

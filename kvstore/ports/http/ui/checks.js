@@ -60,9 +60,7 @@ async function check(fields, submitter) {
   const body = token ? asGateway(given, token) : given;
   // These come first, so that their failure cannot hide the verdict of a charge.
   const patterns = body.endpoint && !body.endpoint.startsWith("/") ? { tried: [] } : await tryPatterns(body);
-  // A node refuses a bare path whose method matters. The patterns have tried those methods, so this tries the rest.
-  const rest = body.endpoint && patterns.tried.length ? { ...body, endpoint: `OTHER ${body.endpoint}` } : body;
-  const verdict = await (submitter?.name === "charge" ? written(() => post("check", body)) : post("peek", rest));
+  const verdict = await (submitter?.name === "charge" ? written(() => post("check", body)) : peek(body, patterns));
   const rows = verdict.limits.map((each) => [brief(each.policy), ...numbersOf(each)]);
   const nothing = `No policy ${patterns.tried.length ? "for all endpoints " : ""}applies to this request.`;
   const routes = token && list(token.allowed_routes);
@@ -76,6 +74,13 @@ async function check(fields, submitter) {
     patternTable(patterns),
   ];
 }
+
+/** A node refuses a bare path whose method matters. The patterns have tried those methods, so this tries the rest. */
+const peek = (body, { tried }) =>
+  post("peek", body).catch((error) => {
+    if (error.status !== 400 || !body.endpoint || !tried.length) throw error;
+    return post("peek", { ...body, endpoint: `OTHER ${body.endpoint}` });
+  });
 
 /** A name may really begin like a subject, so it is tried as it is. */
 const pastedNotice = (kind, text) =>
