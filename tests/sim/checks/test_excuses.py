@@ -1,4 +1,4 @@
-"""The checkers `Idle` and `Membership` excuse what the simulator itself causes, and nothing more."""
+"""Each excuse of a checker covers the harmless state that it is for, and nothing more."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ import pytest
 
 from kvstore.levels import OLDEST
 from kvstore.node.features import SUPPORTED
+from kvstore.raft.core import Core
 from kvstore.raft.membership import Change
 from kvstore.types import NodeId, node_of
 from tests.sim.checks.idle import Idle
-from tests.sim.runs.scenario import REST_S
+from tests.sim.runs.aim import Aim
+from tests.sim.runs.scenario import REST_S, Scenario
 from tests.sim.stages.script import N1, SHARD, Script
 
 
@@ -48,3 +50,12 @@ def test_a_demoted_voter_may_leave_only_if_fewer_nodes_are_planned_without_it(
         script.run(0.1)
     complaint = f"{voter} has left shard {SHARD}, and nobody votes in its place"
     assert script.violations == ([] if is_excused else [complaint])
+
+
+@pytest.mark.parametrize("idle_methods", [(), ("compact",), ("compact", "evict")], ids=str)
+def test_flushed_entries_may_stay_neither_in_memory_nor_in_the_log(idle_methods, monkeypatch) -> None:
+    for name in idle_methods:
+        monkeypatch.setattr(Core, name, lambda self, index: None)
+    aim = Aim(faults=(), clients=("registers",), nodes=1, keeps_little=True)
+    failures = Scenario(1, fault_s=aim.fault_s, aim=aim).run().failures
+    assert any("keeps too long a log" in each for each in failures) == bool(idle_methods), failures

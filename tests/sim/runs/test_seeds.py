@@ -49,7 +49,7 @@ FULL_LENGTH_CORPUS = {
     4164009: "the simulator's pauses of apply kept a new replica from catching up",
     4164095: "undated appends made a stale read seem younger",
     4164493: "a fault gave a voter its vote back after the balancer had planned without it",
-    1769661242: "the empty entries of 39 elections, evicted but not flushed, counted as a log in memory",
+    1769661242: "39 empty entries of elections, evicted but not flushed, counted as a log in memory",
 }
 """Seeds that once failed with the whole fault phase."""
 RARE = (82, 84, 89, 607, 833)
