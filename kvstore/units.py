@@ -6,8 +6,6 @@ spellings of the number (`seconds_of`), and the period of a rate limit may be a 
 (`period_ms_of`).
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

@@ -7,8 +7,6 @@ is selected, pytest uses no workers, so that output, debugger and timings work a
 With KVSTORE_TESTS_SKIP_NOTHING set (as in `.ci/run`), a skipped test fails.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import re

@@ -1,7 +1,5 @@
 """Chooses the tests of `pytest --sample=SEED`, alone or with `--rows` or `--tests`, and of `--part=K/N`."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Callable

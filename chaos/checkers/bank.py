@@ -25,8 +25,6 @@ unnecessary, because the revisions in the answers give each account's order. The
 - no transaction is left prepared.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

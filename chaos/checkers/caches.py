@@ -12,8 +12,6 @@ Korach, 1997): between the first answer that shows a value and the last request 
 have held no other value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -18,8 +18,6 @@ A key or lease must live for its TTL, counted from when the successful request w
 lengthen its life but never shorten it. The final `look` operations check that it does expire.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 

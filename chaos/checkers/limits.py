@@ -13,8 +13,6 @@ if the check was sent more than once. It has `"undone": N` if N attempts without
 which may have been charged to some of its several counters until it was refunded.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Sequence
 from itertools import accumulate, pairwise

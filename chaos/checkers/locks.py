@@ -15,8 +15,6 @@ until it sends a release, somebody asks to free its fence, or the TTL has passed
 successful request. The store may let it hold the lock longer, never shorter.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections.abc import Iterable, Sequence

@@ -10,8 +10,6 @@ restart only after a deletion (no gaps); all watchers get the same event for a r
 acknowledged after the watch began is delivered; the last event matches the key's final state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads the change stream of a running cluster. `kvstore/backup_format/reader.py` makes the decisions."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

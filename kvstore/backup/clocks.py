@@ -1,7 +1,5 @@
 """Compares this machine's clock with a cluster's. The *skew* is how far this machine is ahead."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 

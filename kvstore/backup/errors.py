@@ -1,7 +1,5 @@
 """The errors of this package. They never cross the network, and none of them is retried."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.errors import Corrupt, KvError, Unsupported

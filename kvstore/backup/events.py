@@ -1,7 +1,5 @@
 """What a backup, a restore, an archiver or a mirror reports while it runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Warns of copied keys that are longer than the target cluster allows its clients to write."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

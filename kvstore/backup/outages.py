@@ -1,7 +1,5 @@
 """Tells the operator why a copy waits."""
 
-from __future__ import annotations
-
 from kvstore.backup.events import Notice, OnEvent, Trouble
 from kvstore.base.tls.failures import tells_of_refusal
 from kvstore.errors import KvError

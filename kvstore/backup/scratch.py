@@ -1,7 +1,5 @@
 """Tables on disk, for work on more keys than fit in memory."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """The users in a backup or a standby's source, and what becomes of them in another cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

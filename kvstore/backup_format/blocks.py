@@ -7,8 +7,6 @@ the content: a MessagePack array of rows. A complete file ends with a block with
 `_redis/{dbN}/` are the records of Redis' databases. A meta record's row is `[key, value]`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ A finished file ends with a cut and a trailer. The trailer has a fixed size, and
 and the last cut, so that a listing need not read the file. `docs/internals/data_on_disk.md` has the bytes.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from io import BytesIO

@@ -7,8 +7,6 @@ from a cut's position must drop what it got after that cut, or apply the new ite
 `store/stream/__init__.py` explains the mechanism.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import msgspec

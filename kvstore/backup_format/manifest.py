@@ -1,7 +1,5 @@
 """The manifest lists the files of a backup. It is readable JSON, protected by a checksum."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Annotated, Final, Self
 

@@ -1,7 +1,5 @@
 """The bodies of the requests by which the change stream is read, and of their answers."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 import msgspec

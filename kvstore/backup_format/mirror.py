@@ -4,8 +4,6 @@ Send each step to `POST /v1/mirror`, and the next one only after its answer. The
 of the progress: after any failure, claim a new epoch and begin with a new `Feeder` at the claim's position.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import starmap
 from typing import Any, Final

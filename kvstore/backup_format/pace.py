@@ -1,7 +1,5 @@
 """How long a backup pauses after each read, so that other requests are served first."""
 
-from __future__ import annotations
-
 from typing import Final
 
 USUAL_FACTOR: Final = 2.0

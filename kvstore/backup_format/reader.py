@@ -5,8 +5,6 @@ answers with the bodies of the responses or the errors. It sleeps for each `Wait
 the consumer. The reader holds a few pages at a time, and a few numbers for each shard.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Generator, Iterable

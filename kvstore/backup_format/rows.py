@@ -1,7 +1,5 @@
 """The rows of a backup and of the change stream. They travel as lists: `KeyRow(*row)` names the fields."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -4,8 +4,6 @@ It holds `MAGIC`, the unfinished manifest, the files in the order of `Manifest.p
 A manifest is stored like a file with the one row `[text]`. So a stream that was cut off anywhere is noticed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import IO, Final

@@ -1,8 +1,6 @@
 """The requests and answers of a switchover, and the test for whether the standby has all of the source's
 data."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

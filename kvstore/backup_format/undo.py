@@ -1,7 +1,5 @@
 """The requests that set keys of the etcd and Redis ports back, in a live cluster."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 import msgspec

@@ -8,8 +8,6 @@ the memory that is still free, so a group that hangs always leaves some for the 
 least goes first.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable

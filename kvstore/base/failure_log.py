@@ -1,7 +1,5 @@
 """Throttled warnings, for failures that may repeat with every request."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

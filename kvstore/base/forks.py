@@ -10,8 +10,6 @@ greenlets, so no lock may be held while waiting for a socket, an event or the st
 `time` in the same way, so timeouts use the clock `now_s`.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

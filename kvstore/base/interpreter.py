@@ -1,7 +1,5 @@
 """Which Python runs this process, and whether it was built with profile-guided optimisation (PGO)."""
 
-from __future__ import annotations
-
 import platform
 import sysconfig
 from typing import Final

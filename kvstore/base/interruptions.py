@@ -7,8 +7,6 @@ and again in its `except BaseException`. A `with` on a `SafeLock` is safe. A bar
 `Condition` and `Future` are not: an interruption can leave their lock held.
 """
 
-from __future__ import annotations
-
 import _thread
 import math
 import sys

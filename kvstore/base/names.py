@@ -2,8 +2,6 @@
 `getaddrinfo` cannot be cancelled: in the event loop's pool, silent names would delay all others, and the
 exit of the process."""
 
-from __future__ import annotations
-
 import asyncio
 import encodings.idna  # noqa: F401 - `getaddrinfo` would import it, which fails if no file is left
 import errno

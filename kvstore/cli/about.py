@@ -1,7 +1,5 @@
 """`kvctl help` and `kvctl version`, which print the same as the options of those names."""
 
-from __future__ import annotations
-
 import click
 
 from kvstore import __version__

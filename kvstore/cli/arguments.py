@@ -1,8 +1,6 @@
 """Separates the options of a command line from keys and values that merely begin with a dash, and reads the
 arguments that stand for a file or for stdin."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Subclasses of click's command and group: global options anywhere, lazy loading, errors as exit codes."""
 
-from __future__ import annotations
-
 import importlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The click type of an argument that names a local directory."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """kvctl's error messages: what failed, what each node answered, and one next step."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import IO, Any

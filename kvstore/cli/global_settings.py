@@ -4,8 +4,6 @@ A context is a named section of contexts.toml. A setting comes from the first of
 option, the context named by --context, the environment, the context named by KVCTL_CONTEXT, the default.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@ are only suggested, because they differ too much to be run instead.
 
 This module is imported only after a usage error, so that correct commands start quickly."""
 
-from __future__ import annotations
-
 _COMMANDS = {
     "del rm delete remove": ("revoke", "drop"),
     "put set add create": ("apply", "add", "create", "set", "grant", "put"),

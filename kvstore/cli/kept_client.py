@@ -1,7 +1,5 @@
 """A client that outlives the command that asked for it."""
 
-from __future__ import annotations
-
 from kvstore.client.blocking.client import Client
 
 

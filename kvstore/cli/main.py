@@ -1,7 +1,5 @@
 """The `kvctl` program: global options and the table of commands."""
 
-from __future__ import annotations
-
 import click
 
 from kvstore import __version__

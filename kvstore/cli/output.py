@@ -4,8 +4,6 @@ Stored text must not be able to control a terminal, so tables and messages escap
 printed on its own, as by `get`, is unchanged in a pipe; on a terminal it is escaped unless `-o raw` is given.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

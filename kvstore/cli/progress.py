@@ -1,7 +1,5 @@
 """The progress line of long commands, shown on stderr if that is a terminal."""
 
-from __future__ import annotations
-
 import time
 
 import click

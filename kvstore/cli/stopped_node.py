@@ -1,7 +1,5 @@
 """Access to the data directory of a stopped node, for the commands that work offline."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

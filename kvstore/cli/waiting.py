@@ -1,7 +1,5 @@
 """Shows on the terminal what a blocked command is waiting for."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

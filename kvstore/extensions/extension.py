@@ -1,7 +1,5 @@
 """How an application declares what it adds to a node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """`kvgateway`: run the API gateway."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

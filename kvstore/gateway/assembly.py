@@ -1,7 +1,5 @@
 """Builds from the settings the chain of steps (authentication, limits, proxying, ...) that requests pass."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The state of one request (a "call"), and the loop that runs it through its steps (see `Step`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Reloads the certificates of a running gateway, and warns before they expire."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 

@@ -14,8 +14,6 @@ Cheap steps come first. Authentication comes before the shared limits, so anonym
 up. Shedding comes before the breaker, so shed requests do not count as failures of the backend.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress

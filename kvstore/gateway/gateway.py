@@ -1,7 +1,5 @@
 """The request handler: runs each request through the chain, and turns errors into responses."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

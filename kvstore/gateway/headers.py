@@ -4,8 +4,6 @@ Hop-by-hop headers are dropped, and so is every header named in `Connection`. He
 itself are dropped from requests, so that callers cannot forge them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

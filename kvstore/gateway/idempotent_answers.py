@@ -4,8 +4,6 @@ A request first claims its key by writing a "running" record. All keys of one pr
 share a hash tag, and thus a shard. So one single-shard transaction can claim a key and charge the quota.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256

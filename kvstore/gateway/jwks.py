@@ -1,7 +1,5 @@
 """The keys that verify JSON Web Tokens (a JWKS): read from a file, or fetched periodically from a URL."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Matches a request's Origin against the `cors` setting, normalized to the form that browsers send."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from encodings.idna import nameprep

@@ -1,8 +1,6 @@
 """Requests that the gateway itself makes, to fetch JWT keys and the sections of a composed page. They go
 through the same proxy code as callers' requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from string import punctuation
 from typing import Final

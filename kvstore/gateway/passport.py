@@ -11,8 +11,6 @@ the request) and, if known, `scope`, `tier` and `country`. It has `iss` if the g
 issuers, and the claims that `jwt.claims` names. This module needs only the standard library.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 from base64 import urlsafe_b64decode, urlsafe_b64encode

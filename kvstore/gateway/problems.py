@@ -1,7 +1,5 @@
 """The error responses that only the gateway gives. The shared errors are in `kvstore.errors`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """State that survives a configuration reload: connections, breakers, slots, queues and the address limit."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Exit codes: 0 after a clean stop, 1 after a failure, 2 when the command line or configuration is wrong.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

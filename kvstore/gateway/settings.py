@@ -1,7 +1,5 @@
 """gateway.yaml as frozen structs. `docs/reference/settings.md` is made from them and their docstrings."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal
 from urllib.parse import urlsplit
 

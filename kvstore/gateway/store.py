@@ -1,8 +1,6 @@
 """The gateway's client of the store. It wraps coroutines in promises, because the gateway handles requests
 with callbacks and cannot await."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Coroutine, Sequence

@@ -2,8 +2,6 @@
 
 A name is not part of the token's record, which holds only what gateways need."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from kvstore import reserved

@@ -1,8 +1,6 @@
 """API tokens, stored as one record each under `_gateway/tokens/SHA256`. Only the hash of a token is stored,
 so read access to the store reveals no usable token."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime

@@ -5,8 +5,6 @@ problem of the whole cluster, such as full disks or a shard without a majority, 
 load balancer would remove all nodes at once, although they still serve other requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 

@@ -8,8 +8,6 @@ Safety does not depend on these answers. A raised node has no link to a member t
 `levels.OLDEST` (`peers/handshake.py`), so such a member never gets an entry that it could not apply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final

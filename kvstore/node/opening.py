@@ -1,7 +1,5 @@
 """Opens a node's log and its replicas: those that the log lists at the start, and later each new one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

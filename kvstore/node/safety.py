@@ -11,8 +11,6 @@ A *witness* has built its tablet from the log, or has a copy that a comparison h
 copy only repeats its source, errors included (decision 19).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Container, Mapping, Sequence
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Reads all keys of a range in one shard, page by page."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Derives the settings of each component of a node from the configuration."""
 
-from __future__ import annotations
-
 from kvstore.base.budget import BYTES_MAX
 from kvstore.base.config import Config
 from kvstore.base.config.exposure import plain_ports

@@ -8,8 +8,6 @@ Shards are sealed in the order of their ids, so two numbers describe the whole m
 number in a binary heap: a one, followed by the leading bits of the shard's tokens.
 """
 
-from __future__ import annotations
-
 from mmh3 import mmh3_x64_128_utupledigest
 
 from kvstore.types import META_SHARD, ShardId, Token

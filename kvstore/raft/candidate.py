@@ -12,8 +12,6 @@ A voter also refuses for that long after its own start, even in a transfer. It m
 just before the restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

@@ -4,8 +4,6 @@ Every reply vouches for state on disk, so it is sent only after the sync (`Core.
 `Core.step` has compared the terms: a message that reaches a handler has this replica's term.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

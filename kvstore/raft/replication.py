@@ -5,8 +5,6 @@ reads share one confirmation round, the numbered check that a quorum still follo
 Appends carry the commit index and the round number, so a peer that gets an append needs no heartbeat.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from kvstore.raft.messages import AppendRequest, Heartbeat, Message, SnapshotMeta, SnapshotOffer

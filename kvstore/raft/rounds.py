@@ -5,8 +5,6 @@ that its sender followed this (shard, term) after r was opened. So a quorum of r
 read that arrived before r, and the leader lease runs from the moment r was opened.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from kvstore.raft import quorum

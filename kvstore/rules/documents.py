@@ -4,8 +4,6 @@ Every error is an `InvalidArgument` whose message begins with the name of the in
 expected value. The error's `field` holds that name too.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import reprlib

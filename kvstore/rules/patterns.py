@@ -7,8 +7,6 @@ ignored, and `GET` also covers `HEAD`.
 Patterns and requests are compared in a canonical form, which reads a path the way web frameworks do.
 """
 
-from __future__ import annotations
-
 import re
 from binascii import a2b_qp
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Builds the service, the extensions and the ports on top of a node. The simulator uses this too."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.base.config import Config

@@ -1,7 +1,5 @@
 """Background processes that must not outlive their parent, such as the nodes of a demo or a test."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

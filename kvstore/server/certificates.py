@@ -1,7 +1,5 @@
 """Loads a node's certificates, reloads them while it runs, and warns before they expire."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from os.path import dirname, join

@@ -1,8 +1,6 @@
 """`kvstored --check`: finds mistakes that would stop a node at its start. It writes nothing and opens no
 port, so it can run beside the node."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 

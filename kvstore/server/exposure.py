@@ -1,7 +1,5 @@
 """Keeps a node from starting with ports that would serve strangers, unless its settings say `insecure`."""
 
-from __future__ import annotations
-
 from kvstore.base.config import Config, ConfigError, NodeConfig
 from kvstore.base.config.exposure import OPT_OUT, exposed_ports, needs_authentication, plain_ports
 from kvstore.errors import Fatal

@@ -4,8 +4,6 @@ Options that are not given are detected: this machine's address on the route to 
 ports, and the host name. They are saved in a cluster.yaml in the data directory, which may be edited.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import logging

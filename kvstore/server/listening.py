@@ -1,7 +1,5 @@
 """Opens a node's ports, with the TLS that its settings ask for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Decides how many cores a machine uses, and starts its single node or its supervisor."""
 
-from __future__ import annotations
-
 import logging
 import socket
 import sys

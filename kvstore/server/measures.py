@@ -1,7 +1,5 @@
 """The part of a node's metrics that it reports to a node that answers `/v1/overview`."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from typing import Final

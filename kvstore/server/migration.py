@@ -4,8 +4,6 @@ Meanwhile the process writes nothing. It answers `/livez`, so that no supervisor
 other request 503.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

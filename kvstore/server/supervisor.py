@@ -5,8 +5,6 @@ event loop, and no thread but its log's, so it can fork: a child starts quickly,
 its siblings even if the file has changed since.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import math

@@ -1,7 +1,5 @@
 """Bounds the memory of values that have been read for answers and are not sent yet."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.base.config import Limits

@@ -1,7 +1,5 @@
 """Shows the recent audit lines of all nodes, and audits the writes of the gateway's tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What a port knows about a request, and passes to every operation of the service."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 

@@ -1,7 +1,5 @@
 """Groups the service's operations by subject: keys, leases, locks and so on."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.service.backend import Backend

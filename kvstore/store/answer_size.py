@@ -4,8 +4,6 @@ The answer must fit into a frame between nodes, and reading blocks the event loo
 keys or ops fit, so that the sender can split the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 

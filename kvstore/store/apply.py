@@ -1,7 +1,5 @@
 """Executes the ops of a command, exactly once if it has an identity (a session and sequence number)."""
 
-from __future__ import annotations
-
 from collections import deque
 from types import GeneratorType
 from typing import Any, Final

@@ -10,8 +10,6 @@ only concatenates them.
 Apply trusts the contents of an entry, so bytes from outside the process must pass `check` first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 

@@ -7,8 +7,6 @@ must remove it when the subject is deleted or gets another deadline. `expiry` ha
 kinds are disk format; the comments below describe their subjects.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.store.engine.interface import Engine

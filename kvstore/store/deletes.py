@@ -5,8 +5,6 @@ A leader asks this before it proposes the op (see `DiskGuard`). The estimate rea
 counts both branches of a transaction. No result of an op depends on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final

@@ -8,8 +8,6 @@ The handler of a deadline must remove it or replace it with a later one. If a tr
 that would expire, the handler returns False and the deadline stays.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

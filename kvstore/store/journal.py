@@ -5,8 +5,6 @@ memory, and starts empty when the replica is opened. It tells a reader if it doe
 the reader then takes a new cut, or lists all leases.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from itertools import takewhile

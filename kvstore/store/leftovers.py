@@ -4,8 +4,6 @@ These are Redis' counters, scripts, settings and messages, what it has yet to sw
 empty queues. Ops depend on the answer, so it is part of the log's format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from kvstore.reserved import prefix_end

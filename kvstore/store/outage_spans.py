@@ -3,8 +3,6 @@
 Sessions and history store times of the shard clock. To get their age, subtract `ms_since` too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Session and sequence number, by which a retried write is applied exactly once (see `sessions`)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from hashlib import blake2b

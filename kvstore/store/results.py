@@ -6,8 +6,6 @@ the struct that its op declares, or a `Refusal`, and `packed_result` makes the l
 it back into the struct. A nested list is named where it is read: `Item(*result.prev)`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, NewType
 

@@ -18,8 +18,6 @@ Long outages count against neither the lifetime nor its half (`outage_spans.py`)
 The objects in this module only cache the records. They are dropped when a write batch fails.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 import msgspec

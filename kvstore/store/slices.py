@@ -10,8 +10,6 @@ stored data that it copies, such as values in results. An entry has at most 8 co
 (`Spec.copies`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from types import GeneratorType
 from typing import Final, TypeVar, cast

@@ -11,8 +11,6 @@ atomic write: each pause writes them to the engine and drops them from memory. T
 entry's change record leads to them, and applying the entry again after a crash writes the same records.
 """
 
-from __future__ import annotations
-
 import heapq
 import struct
 from collections.abc import Callable, Iterator, Sequence

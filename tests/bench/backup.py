@@ -10,8 +10,6 @@ backup runs beside 200 small calls a second, to measure its effect on their late
 does not hold.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

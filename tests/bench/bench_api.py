@@ -4,8 +4,6 @@ Run by hand: `python -m tests.bench.bench_api`. It prints the cost of the HTTP l
 encoding the command, answering), without consensus, store or sockets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@
 The cost is the node's processor share while the page is open, less its share without a console.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import tempfile

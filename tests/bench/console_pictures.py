@@ -4,8 +4,6 @@ python -m tests.bench.console_pictures docs/console.png      # the overview, for
 python -m tests.bench.console_pictures --all DIRECTORY       # every page: light, dark and narrow
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import math

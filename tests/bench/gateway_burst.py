@@ -8,8 +8,6 @@ tokens in its file, and no queue: it opens a connection to the backend for each 
 unless every client of the gateway gets the backend's answer, within 512 MiB. Needs nginx.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

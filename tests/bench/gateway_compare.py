@@ -9,8 +9,6 @@ load on the machine affects all of them; the ratios are medians over the rounds.
 2xx is void. Needs wrk and nginx.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

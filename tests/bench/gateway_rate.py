@@ -14,8 +14,6 @@ commit. Both run at the same time on one core, so that a change of the machine's
 access log. A run with an answer outside 2xx is void. Needs wrk and nginx.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -6,8 +6,6 @@ The two gateways take turns. For each kind of traffic it prints the medians of t
 processor time per request or piece, as multiples of the commit's. Needs wrk and nginx.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import socket

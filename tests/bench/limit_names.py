@@ -6,8 +6,6 @@ Each round checks `--names` new callers once each, then waits until all their co
 round also fills caches, which have their own bounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -8,8 +8,6 @@ Each round takes all measurements in turn on one cluster, so that other load aff
 per request is more meaningful than the rate.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

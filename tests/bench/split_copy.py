@@ -3,8 +3,6 @@
 python -m tests.bench.split_copy --keys 1000000
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import tempfile

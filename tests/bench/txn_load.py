@@ -11,8 +11,6 @@ One client is bound by the network and the disk, many clients by the processor. 
 slow, look at the nodes' processor time per transaction rather than the ratio.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

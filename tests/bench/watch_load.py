@@ -8,8 +8,6 @@ in turn. `--share N` has N watchers on each key, so that each event is delivered
 number and when it was sent; readers and writer are one process, so that they share a clock.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

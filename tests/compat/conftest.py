@@ -1,7 +1,5 @@
 """Golden bytes: each test module names its file in `GOLDEN`, and computes the content in `current()`."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -3,8 +3,6 @@
 At a release, `python -m tests.compat.surface > tests/compat/surface.txt` records them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import inspect

@@ -4,8 +4,6 @@ If a golden line changes, a node could no longer read the log that it wrote befo
 KV_REWRITE_GOLDEN=1 rewrites the file.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """After a power cut or a kill at any step, the log recovers everything that was acknowledged."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Bit rot, lost bytes and lost files: recovery reports every damaged replica and restores all others."""
 
-from __future__ import annotations
-
 import errno
 import os
 from random import Random

@@ -3,8 +3,6 @@
 A failed sync stops the node; a hung or full disk loses nothing.
 """
 
-from __future__ import annotations
-
 import errno
 from random import Random
 

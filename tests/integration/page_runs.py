@@ -1,7 +1,5 @@
 """Runs the examples of a page of the manual."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

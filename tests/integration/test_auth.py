@@ -1,7 +1,5 @@
 """Authentication is turned on in a cluster of real processes under load, and no call fails."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import urllib.error

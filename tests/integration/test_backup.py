@@ -1,7 +1,5 @@
 """Real processes: backups during transfers, restores into another number of shards, and killed restores."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

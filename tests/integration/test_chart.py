@@ -4,8 +4,6 @@ The pods of the Helm chart create a cluster in whatever order they start, join i
 volume.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

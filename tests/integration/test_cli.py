@@ -1,7 +1,5 @@
 """kvctl and the clients against a real cluster of three processes, started by `kvctl demo`."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

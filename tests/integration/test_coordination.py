@@ -1,7 +1,5 @@
 """Watches, locks, leases and transactions of the clients against real nodes that are killed and frozen."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Every example in kvctl's help runs as a reader would copy it."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@
 Each machine has its own network, /etc, /opt and /var/lib. A stand-in for systemctl runs the installed unit.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Real processes: what `kvctl backup follow` carries, and a short chaos run of it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import urllib.request

@@ -1,7 +1,5 @@
 """Real servers that load an application, which uses the store at import, and then fork their workers."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """`kvgateway` as a process: reloading its configuration, shutting down, and its logs and metrics."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

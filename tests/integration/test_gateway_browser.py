@@ -1,7 +1,5 @@
 """The manual's example of CORS, called by scripts in Chromium."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

@@ -1,7 +1,5 @@
 """Two gateways admit exactly a policy's rate, whatever happens to the store meanwhile."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor

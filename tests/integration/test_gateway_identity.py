@@ -1,7 +1,5 @@
 """The manual's example of scopes, issuers and claims, in a real gateway."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """Gateways with a real cluster: authentication, rate limits, and the failure of nodes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

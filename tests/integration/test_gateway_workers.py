@@ -1,7 +1,5 @@
 """`kvgateway --workers`: real processes, which are signalled and killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Real processes: copies of a source that is set back to a snapshot of its disk, or upgraded."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

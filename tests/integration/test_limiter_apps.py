@@ -1,8 +1,6 @@
 """Applications that share rate limits through real nodes: unmodified flask-limiter and slowapi in two
 processes, and our own limiter while a node dies."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import os

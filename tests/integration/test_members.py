@@ -1,7 +1,5 @@
 """Real processes with RocksDB: nodes join, are removed and restarted, and clients notice nothing."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """Real processes: a mirror that is killed, is away too long, and meets a promotion."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

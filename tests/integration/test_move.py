@@ -1,7 +1,5 @@
 """Real processes with RocksDB: `kvctl shard move` brings a replica to another node while a client writes."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """Near caches with real nodes that are killed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The SDK of OpenFeature, unmodified, against a real node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

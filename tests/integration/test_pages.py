@@ -1,7 +1,5 @@
 """Every example of the manual works unchanged, in the order of its page, and prints what the page shows."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Real processes with RocksDB: a byte of a node's log is corrupted, and `kvctl shard rebuild` repairs it."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Real processes: two of three nodes are lost for good under transfers; one command brings the store back."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 The tests send raw bytes. nginx and gunicorn are the backends, and log the requests that they read.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

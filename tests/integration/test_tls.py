@@ -1,7 +1,5 @@
 """A running cluster is switched over to TLS node by node, and its callers notice nothing."""
 
-from __future__ import annotations
-
 import urllib.error
 import urllib.request
 from pathlib import Path

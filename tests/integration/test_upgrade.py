@@ -1,7 +1,5 @@
 """A running cluster of the last release is upgraded node by node and rolled back, and no call fails."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

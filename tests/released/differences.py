@@ -1,7 +1,5 @@
 """Compares what differs from the last release with the list in `differences.txt`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

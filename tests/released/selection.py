@@ -13,8 +13,6 @@ A test in `FOLDERS` is taken if:
   examples.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Prints a progress line to stderr, every failure with the command that replays it
 the runs covered. Exit 1 if any seed failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

@@ -3,8 +3,6 @@
 The sets are made once. So add to `fill` only for a new level, and never change what it stores for a released
 one."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

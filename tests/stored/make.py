@@ -6,8 +6,6 @@ Without names it makes the sets that are missing. A new release adds its commit 
 each format that it has changed.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

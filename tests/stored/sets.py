@@ -1,7 +1,5 @@
 """The golden sets: each is one compressed tar file, with the folder `stored` and the file `notes.json`."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tarfile

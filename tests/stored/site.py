@@ -1,7 +1,5 @@
 """Plain requests to a cluster of any release."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """What any release has stored opens whole."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

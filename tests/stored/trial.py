@@ -6,8 +6,6 @@ It needs the git history and some minutes, and no CI script runs it. Run it afte
 raised to the oldest feature level.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -4,8 +4,6 @@ Real state machines run in memory behind a router that applies each command at o
 is a fake, and requests are built by hand.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Tells the failure of a check from any other exception, for the tests that plant bugs."""
 
-from __future__ import annotations
-
 import traceback
 from pathlib import Path
 

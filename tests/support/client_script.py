@@ -1,7 +1,5 @@
 """Drives a client's plan by hand: the test inspects each effect, then supplies its result."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

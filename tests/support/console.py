@@ -1,7 +1,5 @@
 """Chromium for the console's tests, and a cluster with something to see on every page."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Clients that increment counters while a test changes the cluster."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ With FAKE_NODE=crash it exits with a message, with FAKE_NODE=never it never beco
 FAKE_NODE=stubborn it ignores SIGTERM.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

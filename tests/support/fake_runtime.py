@@ -1,8 +1,6 @@
 """A runtime for unit tests: only `run` advances the clock, and work for threads runs on the caller's
 thread."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Runs kvctl against real nodes, and waits for the moments of an archive."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

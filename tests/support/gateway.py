@@ -1,7 +1,5 @@
 """An in-process gateway, and backends with scripted answers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

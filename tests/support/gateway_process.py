@@ -1,7 +1,5 @@
 """`kvgateway` as a process, and services behind it."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

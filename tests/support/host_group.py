@@ -3,8 +3,6 @@
 Raft cores and state machines are real; the log is a list. For unit tests; `tests/sim` runs complete nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """The HTTP server on a real socket, and functions to exchange raw bytes with it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Hooks around `Api.handle`: they record requests, and delay, drop or replace answers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

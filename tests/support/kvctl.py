@@ -1,7 +1,5 @@
 """kvctl, called in the process of the test."""
 
-from __future__ import annotations
-
 import inspect
 
 from click.testing import CliRunner, Result

@@ -6,8 +6,6 @@ nodes are simulated, and the simulator's clock follows real time. One thread run
 `interception.py` has the hooks that inject faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

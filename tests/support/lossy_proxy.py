@@ -1,7 +1,5 @@
 """An HTTP proxy for one node, which delays or drops the answers that a test chooses."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Makes file permissions take effect even if the tests run as root, which may read every file."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

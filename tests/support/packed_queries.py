@@ -1,7 +1,5 @@
 """Queries and answers as the lists that nodes exchange."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

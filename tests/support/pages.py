@@ -6,8 +6,6 @@ block if that has no language. In a promise, `…` matches any text, and a numbe
 run: `docs/internals/testing.md` lists them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

@@ -4,8 +4,6 @@ Each pod has a network namespace with an address, and /etc/hosts replaces the cl
 rendered, except for the paths of their volumes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

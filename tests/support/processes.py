@@ -1,7 +1,5 @@
 """Inspects the child processes that the commands under test start."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """A single Raft core; the test plays its peers by sending messages."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

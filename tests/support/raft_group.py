@@ -5,8 +5,6 @@ crashes and restarts replicas; after each such step every invariant is checked. 
 writes whose sync was completed, and the state machine falls back to its last flush.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace

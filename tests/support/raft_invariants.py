@@ -7,8 +7,6 @@ compares cores with each other and with the group's history: the leader of each 
 Names follow figure 3 of the Raft paper where possible. A violation is always a bug in `kvstore.raft`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -20,8 +20,6 @@ print; a blank line ends it. Nothing happens in a group unless a command says so
     show [n1 ...] | log n1 | progress n1
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Released commits, taken from the git history."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import shutil

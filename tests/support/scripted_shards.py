@@ -1,7 +1,5 @@
 """Shards that give scripted answers to the ops of transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 Cut number N is at second N. Its change sets `n` and `kN`, and deletes the key of three cuts before.
 """
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Calls the service of an `ApiNode` directly, without any port."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any

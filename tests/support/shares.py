@@ -1,7 +1,5 @@
 """Selects the parameters of a long table that run by default."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -9,8 +9,6 @@ file, and `refuse` makes paths inaccessible. `on_step` is called before every ch
 there.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

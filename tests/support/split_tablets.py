@@ -1,7 +1,5 @@
 """Random ops that write every kind of record, and tablets that are split by hand."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

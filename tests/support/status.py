@@ -1,7 +1,5 @@
 """Complete answers of the status routes, for tests that care about a few fields."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, ShardRow, decode_status

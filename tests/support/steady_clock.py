@@ -3,8 +3,6 @@
 In such tests client and server share one loop. If a busy machine stalls the loop, neither should time out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

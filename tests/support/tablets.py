@@ -1,7 +1,5 @@
 """Drives `Machine` by hand: applies entries with consecutive indexes, and returns their results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

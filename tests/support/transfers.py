@@ -1,7 +1,5 @@
 """Transfers between accounts on all shards, at a steady rate, while a test injects faults."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """Users of an `ApiNode`, each with one role and one token."""
 
-from __future__ import annotations
-
 from kvstore.rules.access import tokens
 from tests.support.api_node import ApiNode, Reply
 

@@ -3,8 +3,6 @@
 Waits are therefore exact, and take no real time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """A simple model of what recovery must find in a log, and a generator of random valid records."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass, field
 from random import Random

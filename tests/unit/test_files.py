@@ -1,7 +1,5 @@
 """`OsFiles` on a real disk and `SimFiles` in memory meet the same contract, and `SimFiles` injects faults."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

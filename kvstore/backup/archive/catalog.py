@@ -1,8 +1,6 @@
 """Finds the moments that can be restored from an archive, and its damaged files. This is safe while the
 archiver is writing."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from itertools import pairwise

@@ -10,8 +10,6 @@ There is no index file, so a partial copy still restores the moments whose files
 read while the archiver runs. `docs/internals/data_on_disk.md#archives` explains the rules.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The times that an archive can restore, and how people write them. All are Unix times in milliseconds."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,8 +1,6 @@
 """Builds one moment of an archive by applying its changes to a full backup. The result reads like a
 backup."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import datetime

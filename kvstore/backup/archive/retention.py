@@ -5,8 +5,6 @@ stream breaks, a full backup is taken ahead of schedule, so keeping both promise
 backups. The extra ones are deleted if disk space is short.
 """
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from datetime import UTC, datetime

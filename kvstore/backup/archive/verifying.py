@@ -1,7 +1,5 @@
 """Reads every byte of an archive. It also detects that the cluster was set back while it was archived."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from hashlib import sha256
 from itertools import pairwise

@@ -3,8 +3,6 @@
 A file leaves `open/` by a rename, after it has been synced, and never changes afterwards.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The files of a backup directory: resumable writing, reading and verification."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

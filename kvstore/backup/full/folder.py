@@ -1,7 +1,5 @@
 """A folder of backups, each in a directory that is named by its time: `kvctl backup create --keep`."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -4,8 +4,6 @@ A reader takes a shared lock on the manifest. The lock needs no write permission
 process dies.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

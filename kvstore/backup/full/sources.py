@@ -1,7 +1,5 @@
 """Where a backup is read from: a directory, or a stream on stdin or in a file."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Reads and writes the keys of the etcd port for an undo. It implements `space.Space`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

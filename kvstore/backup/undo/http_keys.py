@@ -1,7 +1,5 @@
 """Reads and writes the keys of the HTTP API for an undo. It implements `space.Space`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property

@@ -4,8 +4,6 @@ Keys are compared and written in their stored form (`ports/redis/engine/layout.p
 of collections. So every type is restored exactly, even a stream with its groups and pending entries.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Iterator

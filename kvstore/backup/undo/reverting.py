@@ -4,8 +4,6 @@ It first compares, and stores a plan. Each write of the plan is conditional on t
 saw it. There is no other state: a second run compares again, and finds only what is left to do.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator

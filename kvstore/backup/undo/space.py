@@ -1,8 +1,6 @@
 """The interface by which `reverting.py` reads and writes the keys of one port: HTTP, etcd or Redis. Keys have
 the names that the port's clients see."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """Writes a configuration as the text of a cluster.yaml."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

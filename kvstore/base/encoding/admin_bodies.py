@@ -1,7 +1,5 @@
 """The bodies of administrative requests. The HTTP layer passes these structs to the service unchanged."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 import msgspec

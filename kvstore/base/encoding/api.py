@@ -8,8 +8,6 @@ part and what was expected; it raises nothing else. The functions are pure, so t
 simulator and the fuzz tests can share them.
 """
 
-from __future__ import annotations
-
 import binascii
 import hashlib
 import math

@@ -5,8 +5,6 @@ In JSON a key or value is text, or base64 under `key_b64` or `value_b64`. In Mes
 msgspec has no type for "text or bytes", so these fields are `Text`, and `bytes_of` checks them.
 """
 
-from __future__ import annotations
-
 import binascii
 import json
 import math

@@ -8,8 +8,6 @@ member takes twice the memory of an item, so the members beyond a few for each l
 Then no value takes more than about 160 bytes.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import cache
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ to the next request. A reader's `size` is the length that the sender has announc
 be enforced before the bytes arrive.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Protocol
 

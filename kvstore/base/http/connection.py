@@ -6,8 +6,6 @@ its response and all earlier responses are written. Reading stops when too many 
 body waits for memory, or when the peer does not read the responses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

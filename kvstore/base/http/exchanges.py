@@ -1,7 +1,5 @@
 """A request together with the state that its connection needs to answer it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from kvstore.base.budget import Reservation

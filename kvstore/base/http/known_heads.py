@@ -5,8 +5,6 @@ Most programs send the same header fields with every request, and parsing them i
 GET. The cache handles only simple request lines, and only fields that the parser has accepted byte for byte.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

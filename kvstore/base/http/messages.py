@@ -4,8 +4,6 @@ The server creates requests from sockets; the simulator and the tests create the
 `respond` or `respond_stream` exactly once, at any time. If the caller has disconnected, nothing happens.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol

@@ -6,8 +6,6 @@ header of the next request. `check` tests the parser before a node listens, so t
 fails at start, not on a request.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

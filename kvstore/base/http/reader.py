@@ -1,7 +1,5 @@
 """Parses the requests of one connection. A "head" is a request line with its header fields."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from multidict import istr

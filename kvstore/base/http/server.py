@@ -5,8 +5,6 @@ request object (docs/decisions). This server has no task, future or timer per re
 deliberately absent.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from email.utils import formatdate

@@ -1,7 +1,5 @@
 """One blocking HTTP request to one node, without retries or failover: for probes, joins and scrapes."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import ssl

@@ -4,8 +4,6 @@ A handler accepts the handshake by streaming a 101 response. The connection clos
 whatever its status.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 The `RequestReader` pushes the pieces it reads. If the handler pauses, reading from the peer stops.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -6,8 +6,6 @@ is busy are delivered in one wake-up. Workers are daemon threads, because a thre
 be stopped and must not keep the process from ending (pitfall 22 in docs/pitfalls.md).
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -6,8 +6,6 @@ The tuning cuts the CPU time of sender and receiver together from 1,450 to 130 u
 and from 6,100 to 1,000 us for 1 MB.
 """
 
-from __future__ import annotations
-
 import ctypes
 from contextlib import suppress
 

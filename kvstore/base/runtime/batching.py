@@ -5,8 +5,6 @@ lone caller. `Batcher` collects writes for as long as each turn of the event loo
 holds new writes back while many earlier ones are unanswered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

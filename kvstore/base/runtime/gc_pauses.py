@@ -1,7 +1,5 @@
 """Measures the total time that the process has spent in garbage collection."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 

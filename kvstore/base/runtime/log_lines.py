@@ -5,8 +5,6 @@ descriptor would affect all processes that share it. Lines that fail or find no 
 and counted in a note once writing works again.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import os

@@ -1,8 +1,6 @@
 """Plain counters and histograms that components update as they run. They are read when /metrics is
 scraped."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A "cell" holds the value of one metric for one combination of labels. Cells are 
 instead of the counters of prometheus_client because those take a lock for each increment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 

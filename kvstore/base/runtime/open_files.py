@@ -2,8 +2,6 @@
 of one replica. Tablets come first, because the store fails if it cannot open a file, while an excess
 connection is only refused."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from typing import NamedTuple

@@ -5,8 +5,6 @@ Resolving a promise resumes the waiting coroutine within the same call: there is
 scheduler.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
 from itertools import islice
 from logging import Logger, getLogger

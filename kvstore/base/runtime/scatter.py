@@ -1,7 +1,5 @@
 """Splits the items of a request by shard, and merges the shards' results back into the request's order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 

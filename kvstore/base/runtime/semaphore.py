@@ -1,7 +1,5 @@
 """A semaphore for coroutines that await promises. The oldest waiter goes first."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 

@@ -10,8 +10,6 @@ settled ones. Each kind has one queue for long input and one for short input, so
 behind a crowd's large values.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

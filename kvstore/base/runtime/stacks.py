@@ -1,7 +1,5 @@
 """Samples the stacks of this process's threads. It reads code locations only, and never a variable."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -1,7 +1,5 @@
 """Keeps long work from blocking the event loop: it runs in slices, or in a thread if it cannot be divided."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import OrderedDict, deque

@@ -1,7 +1,5 @@
 """Reads how much memory and processor time this process uses."""
 
-from __future__ import annotations
-
 import resource
 from pathlib import Path
 from typing import NamedTuple

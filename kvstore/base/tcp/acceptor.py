@@ -5,8 +5,6 @@ together, as after a failover, would wait for hundreds of turns. So a second des
 socket takes the connections that the loop's own server leaves in the backlog.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

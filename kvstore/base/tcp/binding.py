@@ -1,7 +1,5 @@
 """Finds the addresses at which this machine can listen for a host."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from typing import Final

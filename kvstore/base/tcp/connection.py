@@ -1,7 +1,5 @@
 """The part of a client's connection that does not depend on its protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

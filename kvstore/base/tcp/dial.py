@@ -1,7 +1,5 @@
 """Opens one blocking connection to a host, which may have several addresses."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Callable

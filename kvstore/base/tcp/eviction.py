@@ -14,8 +14,6 @@ They are closed in this order:
 Subscribers that keep reading, and callers that wait for a response, are never closed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from operator import attrgetter

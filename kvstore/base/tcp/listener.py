@@ -7,8 +7,6 @@ When a new connection exceeds a cap, the listener drops another: preferably one 
 response, else the next by `eviction.py`. If there is none, it refuses the new connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

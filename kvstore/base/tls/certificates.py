@@ -3,8 +3,6 @@
 Loading blocks briefly, so a running node must do it in a thread.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 from contextlib import suppress

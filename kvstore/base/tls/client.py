@@ -1,7 +1,5 @@
 """The client side of TLS: wrapping a socket, and interpreting its errors."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The validity periods of certificates, and the warnings about them for operators."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple

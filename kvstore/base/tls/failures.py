@@ -1,7 +1,5 @@
 """Classifies OpenSSL's errors and turns them into readable messages."""
 
-from __future__ import annotations
-
 import ssl
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Keeps the client side of TLS up to date with its files."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -5,8 +5,6 @@ transport: one call for all data that arrived together, half-close, and no task 
 TLS cannot look at the first byte or half-close, and needs a task or timer per connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable

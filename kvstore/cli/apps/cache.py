@@ -1,7 +1,5 @@
 """`kvctl cache create`, `apply`, `ls`, `get` and `rm`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

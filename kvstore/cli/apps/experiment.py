@@ -1,7 +1,5 @@
 """`kvctl experiment apply`, `ls`, `get`, `rm`, `on`, `off` and `eval`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from functools import partial

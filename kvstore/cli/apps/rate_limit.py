@@ -1,7 +1,5 @@
 """`kvctl limit apply`, `ls`, `get`, `rm`, `check`, `peek` and `reset`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`kvctl backup follow`, and what `inspect` and `verify` show of its directory."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from pathlib import Path

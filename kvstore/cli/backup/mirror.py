@@ -1,7 +1,5 @@
 """`kvctl mirror`, which keeps a standby cluster up to date."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import click

@@ -1,7 +1,5 @@
 """The options that several commands of `kvctl backup` share."""
 
-from __future__ import annotations
-
 import click
 
 REQUEST_S = 30.0

@@ -1,7 +1,5 @@
 """The options and errors of the commands that talk to a standby as well as to its source."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import click

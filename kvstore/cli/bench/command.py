@@ -1,7 +1,5 @@
 """`kvctl bench`: its options, its checks and its report. `load.py` generates the load."""
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Mapping

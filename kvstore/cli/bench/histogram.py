@@ -1,8 +1,6 @@
 """A latency histogram with bounded size and error. As in HdrHistogram, the buckets are linear within each
 power of two."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 _SUB_BITS = 6

@@ -5,8 +5,6 @@ Requests are never retried, and so carry no session id for deduplication. Times 
 since uvloop's clock has a resolution of only one millisecond.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import ssl

@@ -3,8 +3,6 @@
 The node never reads them, so it may keep running.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager

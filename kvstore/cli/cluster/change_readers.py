@@ -1,7 +1,5 @@
 """`kvctl cluster change-readers`, which lists and retires continuous backups and mirrors."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import click

@@ -1,7 +1,5 @@
 """`kvctl cluster status`, `cluster upgrade` and `explain`."""
 
-from __future__ import annotations
-
 import click
 
 from kvstore import levels

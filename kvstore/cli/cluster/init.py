@@ -1,7 +1,5 @@
 """`kvctl init`: prepares a secure cluster for several machines, or writes a commented cluster.yaml."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterator, Mapping

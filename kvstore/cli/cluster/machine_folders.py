@@ -1,7 +1,5 @@
 """The files of `kvctl init --hosts`: a folder for each machine of a secure cluster, and its secrets."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from importlib.resources import files

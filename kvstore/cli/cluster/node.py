@@ -1,7 +1,5 @@
 """`kvctl node ls`, `add`, `drain` and `rm`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """`kvctl cluster promote`, which makes a standby writable."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@ A node quarantines a replica whose data on disk it cannot trust: the replica the
 acknowledges writes. A tablet is the database that holds one replica's keys.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 

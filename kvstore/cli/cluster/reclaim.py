@@ -1,7 +1,5 @@
 """`kvctl cluster reclaim`, which frees the disk space of deleted and overwritten keys."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import click

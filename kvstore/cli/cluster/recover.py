@@ -1,7 +1,5 @@
 """`kvctl cluster recover`: restarts shards that have lost the majority of their replicas for good."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from typing import Any

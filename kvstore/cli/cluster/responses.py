@@ -1,7 +1,5 @@
 """Checks the shape of the admin API's responses, and formats parts of them for tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

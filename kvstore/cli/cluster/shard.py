@@ -1,7 +1,5 @@
 """`kvctl shard ls`, `move`, `transfer` and `rebuild`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any

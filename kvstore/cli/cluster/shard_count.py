@@ -1,7 +1,5 @@
 """The type of the option `--shards`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

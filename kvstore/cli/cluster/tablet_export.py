@@ -1,8 +1,6 @@
 """Exports the keys of a tablet (the database of one replica) in the format of `kvctl export`. The tablet may
 be damaged, but no node may have it open."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path

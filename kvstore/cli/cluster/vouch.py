@@ -1,7 +1,5 @@
 """`kvctl node vouch`: the operator's word that a data directory may take part in Raft as it is."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

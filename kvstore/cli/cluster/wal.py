@@ -1,7 +1,5 @@
 """`kvctl wal dump`: prints a node's write-ahead log, offline."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

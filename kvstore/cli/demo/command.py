@@ -1,7 +1,5 @@
 """`kvctl demo`: runs a cluster of real processes in a temporary directory."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """For `demo --gateway`: an API gateway in front of a sample service, and a token for the gateway."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """For `demo --secure`: the demo's own certificates, and an administrator."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Collects the differences that the final comparison of a copy from etcd or Redis finds, and implements
 `--prune`."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Callable, Iterator

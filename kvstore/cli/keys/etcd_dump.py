@@ -1,7 +1,5 @@
 """Reads the output of `etcdctl get --prefix '' -w json`."""
 
-from __future__ import annotations
-
 import re
 from typing import IO, Final
 

@@ -3,8 +3,6 @@
 The option `--format` or the input's shape tells it, and never what the values look like: `5432` and `true`
 are valid base64."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Callable, Sequence
 from typing import Any, Final

@@ -2,8 +2,6 @@
 
 Errors never quote a value, because it may be a secret."""
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """Reads the input of `kvctl import`, in whichever encoding and layout jq or PowerShell has left it."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

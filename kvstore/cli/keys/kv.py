@@ -1,7 +1,5 @@
 """`kvctl put`, `get`, `del`, `ls`, `incr` and `touch`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from itertools import chain

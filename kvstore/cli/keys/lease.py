@@ -1,7 +1,5 @@
 """`kvctl lease grant`, `keepalive`, `revoke`, `get` and `ls`."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

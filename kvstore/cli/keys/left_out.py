@@ -1,7 +1,5 @@
 """Finds the data that `kvctl export` does not write as JSON lines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`kvctl lock` and `elect`."""
 
-from __future__ import annotations
-
 import logging
 import math
 import signal

@@ -1,7 +1,5 @@
 """`kvctl queue`: the items of work queues, their dead letters and their schedules."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import asdict

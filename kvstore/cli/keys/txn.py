@@ -1,7 +1,5 @@
 """`kvctl txn`: runs a transaction given as options or as a JSON document."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

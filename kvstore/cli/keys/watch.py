@@ -1,7 +1,5 @@
 """`kvctl watch`: prints changes as they happen, or runs a command for each."""
 
-from __future__ import annotations
-
 import json
 import os
 from typing import Any

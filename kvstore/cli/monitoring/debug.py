@@ -1,7 +1,5 @@
 """`kvctl debug`: one archive that describes the cluster, for a bug report or a later look."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

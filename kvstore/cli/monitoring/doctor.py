@@ -1,7 +1,5 @@
 """`kvctl doctor`: checks the cluster's health and suggests remedies."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

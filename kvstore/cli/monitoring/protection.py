@@ -1,8 +1,6 @@
 """The checks of `kvctl doctor` for what production needs: authentication, and a backup. A cluster that only
 its own machine reaches passes without them."""
 
-from __future__ import annotations
-
 from kvstore.base.config import NodeConfig
 from kvstore.base.config.exposure import exposed_ports
 from kvstore.service.diagnosis.checks import CHANGE_READER_LAG_S, OK, WARNING, Finding, reader_lags_s

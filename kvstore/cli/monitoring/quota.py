@@ -1,7 +1,5 @@
 """`kvctl quota`: which prefixes take the space, and limits for them."""
 
-from __future__ import annotations
-
 import os
 import re
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """Samples a cluster for `doctor` and `top`: its status, and each node's metrics and clock."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The `doctor` check of the stored flags and experiments."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """The `doctor` check of the path patterns in rate limit policies and gateway tokens."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

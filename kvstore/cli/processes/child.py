@@ -1,7 +1,5 @@
 """Runs a user's command, forwards signals to it, and stops all its processes when it is interrupted."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

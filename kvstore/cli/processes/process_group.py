@@ -5,8 +5,6 @@ keeps the terminal and its Ctrl-C. The command's group is brought to the foregro
 terminal.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

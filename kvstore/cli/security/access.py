@@ -1,7 +1,5 @@
 """`kvctl auth`, `user` and `role`: authentication and authorization."""
 
-from __future__ import annotations
-
 import secrets
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """A small certificate authority (CA) that creates PEM keys and certificates."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`kvctl cert ca`, `node`, `client` and `show`: the certificates of a cluster with TLS."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

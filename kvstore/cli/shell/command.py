@@ -1,7 +1,5 @@
 """`kvctl shell`: reads command lines and runs each as kvctl would."""
 
-from __future__ import annotations
-
 import io
 import re
 import sys

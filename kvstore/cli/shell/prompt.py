@@ -1,7 +1,5 @@
 """The shell's prompt, with history and completion. Only this module uses prompt_toolkit."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What the word at the cursor could become: a command, an option, or a key of the store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

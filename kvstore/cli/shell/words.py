@@ -1,7 +1,5 @@
 """Splits a line into words as a POSIX shell does. `shlex` takes quadratic time for a long word."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Runs a batch of operations on cache entries, as one request to each shard's leader."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from itertools import repeat

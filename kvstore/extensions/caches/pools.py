@@ -10,8 +10,6 @@ of deletes. The leader refuses the fill if one of the first three has changed, o
 delete.
 """
 
-from __future__ import annotations
-
 import logging
 import struct
 from typing import Any, Final, NamedTuple

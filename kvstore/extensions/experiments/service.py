@@ -1,7 +1,5 @@
 """Assigns users to variants, using this node's in-memory copy of the experiments."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple

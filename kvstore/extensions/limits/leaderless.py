@@ -1,8 +1,6 @@
 """Measures for how long this node has known no leader of a shard. A limiter cannot do that itself, because it
 does not see whether the shard had a leader between two of its checks."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.base.runtime.promises import sleep, spawn

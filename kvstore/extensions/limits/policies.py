@@ -1,7 +1,5 @@
 """The active policies, and the counters that a check has to charge under them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from hashlib import sha256

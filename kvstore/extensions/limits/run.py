@@ -19,8 +19,6 @@ A split may spread the counters of one op over two shards. Both ops then have th
 session, so each child replays the parent's result, and takes from it the verdicts of its own counters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial

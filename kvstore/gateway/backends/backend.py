@@ -1,7 +1,5 @@
 """A service behind the gateway, with load balancing over its URLs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Iterable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """A circuit breaker: stops requests to a failing server until a probe request succeeds."""
 
-from __future__ import annotations
-
 import math
 
 

@@ -4,8 +4,6 @@ For speed there is no task, future or timer per request. Received data is passed
 timer per connection enforces all timeouts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,8 +1,6 @@
 """Opens one connection to a host name. Its addresses race each other, as in RFC 8305 (Happy Eyeballs), so a
 dead one costs only its head start."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ Such a backend closes with unread input, which resets the connection. If the eve
 write, it closes the socket without reading the response that waits there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """The errors of a request that got no valid response from its backend."""
 
-from __future__ import annotations
-
 from kvstore.errors import KvError
 
 

@@ -1,7 +1,5 @@
 """Divides the process's limit on open files between callers, backends, the store and the gateway itself."""
 
-from __future__ import annotations
-
 import errno
 import sys
 from collections.abc import Callable

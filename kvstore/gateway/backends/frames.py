@@ -3,8 +3,6 @@
 The gateway needs them because it may insert its own Close frame only between two frames.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 _CLOSE: Final = 0x8

@@ -4,8 +4,6 @@ One strict regular expression defines a valid head (RFC 9112 4 and 5). It reject
 lines and control characters, some of which aiohttp's parser accepts.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final

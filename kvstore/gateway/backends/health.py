@@ -1,7 +1,5 @@
 """Active health checks: asks one URL of a backend at intervals, and holds its breaker open while it fails."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

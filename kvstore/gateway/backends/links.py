@@ -4,8 +4,6 @@ Backends build links from the `Host` header that the gateway sends, but callers 
 without scheme and host leads back to the gateway, under whichever name the caller uses.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

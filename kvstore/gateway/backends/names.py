@@ -1,7 +1,5 @@
 """Which addresses of a backend's host name are tried, and in which order."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

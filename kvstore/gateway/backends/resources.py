@@ -1,7 +1,5 @@
 """What all connections of one process to its backends share."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.base.tcp.stages import Stages

@@ -1,7 +1,5 @@
 """One URL of a backend, with its connection pool and its circuit breaker."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """The certificate authority and client certificate for one backend, reloaded when their files change."""
 
-from __future__ import annotations
-
 import ssl
 
 from kvstore.base.tls.certificates import client_context, client_dates

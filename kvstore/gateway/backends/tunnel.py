@@ -3,8 +3,6 @@
 Messages are neither assembled nor changed. A side is not read while the other side's send buffer is full.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

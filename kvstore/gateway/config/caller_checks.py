@@ -1,7 +1,5 @@
 """Validates the settings that say who may call: CORS, JSON Web Tokens and scopes. See `checks.py`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

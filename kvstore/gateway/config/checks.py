@@ -1,7 +1,5 @@
 """Validates the gateway's settings. Each check yields the path and the problem of every wrong setting."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Finds settings that are valid but probably not what their author meant. They only cause warnings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvstore.gateway.settings import CorsSettings, Settings

@@ -1,7 +1,5 @@
 """Reads the gateway's configuration file, and the key and certificate files that the configuration names."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Parses gateway.yaml and the KVGATEWAY_ environment variables into `Settings`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

@@ -1,8 +1,6 @@
 """Validates what a route changes in its requests and responses. Each check yields (setting, problem)
 pairs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Final

@@ -4,8 +4,6 @@ Queries, headers and bodies are left out, because they may hold secrets. A threa
 so a slow reader of the log delays no request. Lines beyond `WAITING_MAX` are dropped and counted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import logging

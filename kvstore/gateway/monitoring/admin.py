@@ -1,7 +1,5 @@
 """The gateway's admin port: liveness, readiness, metrics and the OpenAPI document."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

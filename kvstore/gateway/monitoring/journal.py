@@ -1,8 +1,6 @@
 """Collects finished requests for the metrics and the access log. Handling them in batches takes a third of
 the time of handling each alone."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The gateway's Prometheus metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Describes the configured routes and pages as an OpenAPI 3.1 document."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

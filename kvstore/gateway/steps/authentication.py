@@ -1,7 +1,5 @@
 """Authenticates the caller by the JSON Web Token in the request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

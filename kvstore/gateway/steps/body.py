@@ -1,8 +1,6 @@
 """Buffers the request body before the request counts against its backend's concurrency limit, so that slow
 senders cannot use up that limit."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.base.http.refusals import body_too_large

@@ -1,8 +1,6 @@
 """Takes a token from where a browser can put it, because a script cannot add headers to a WebSocket's
 handshake. These steps move the token to Authorization, so later steps verify and remove it like any other."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 from urllib.parse import unquote

@@ -1,7 +1,5 @@
 """Reads who the caller is from the claims of a verified JSON Web Token."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Collection, Mapping

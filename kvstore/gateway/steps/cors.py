@@ -1,7 +1,5 @@
 """CORS: answers preflights, and tells browsers which origins may read a response (Fetch 3.2)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

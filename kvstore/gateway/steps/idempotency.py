@@ -1,7 +1,5 @@
 """Executes a request with an Idempotency-Key at most once. A retry gets the saved response."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Builds the request headers for the backend: the caller's filtered headers, and the caller's identity."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Chooses the keys for a JSON Web Token by its issuer, so that no issuer can sign for another."""
 
-from __future__ import annotations
-
 import json
 from base64 import urlsafe_b64decode
 from collections.abc import Mapping

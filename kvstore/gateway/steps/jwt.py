@@ -4,8 +4,6 @@ time as `now_s`.
 Checking a signature takes far longer than all other work on a request, so verified tokens are cached.
 """
 
-from __future__ import annotations
-
 import json
 from collections import OrderedDict
 from collections.abc import Callable, Collection

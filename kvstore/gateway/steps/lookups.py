@@ -4,8 +4,6 @@ store.
 Only unknown tokens count against an address, because many valid tokens may share one address behind a NAT.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 from weakref import WeakValueDictionary

@@ -4,8 +4,6 @@ All sections are fetched concurrently within one time budget. A section that fai
 or marked as failed, and the other sections are not affected.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable, Mapping, Sequence

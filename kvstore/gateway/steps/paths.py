@@ -3,8 +3,6 @@
 Spellings that servers interpret differently are rejected, because they could bypass a route.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 from urllib.parse import quote, urlsplit

@@ -1,7 +1,5 @@
 """CORS preflights: a browser asks, without credentials, whether it may send a request (Fetch 4.8)."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The last step: sends the request to a backend, and streams the response to the caller."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from email.utils import formatdate

@@ -1,7 +1,5 @@
 """Lets requests wait for a slot of their backend, and limits the slots of each caller."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

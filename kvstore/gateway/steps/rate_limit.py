@@ -1,7 +1,5 @@
 """Rate limits: a local limit per address, and the limits that all gateways share through the store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Any, Final

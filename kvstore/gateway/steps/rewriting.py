@@ -1,7 +1,5 @@
 """Applies a route's changes to the path, the Host and other headers of requests and responses."""
 
-from __future__ import annotations
-
 import re
 
 from kvstore.base.http.messages import Response

@@ -1,7 +1,5 @@
 """Routing: a request takes the first route whose pattern matches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from kvstore.base.http.messages import Request

@@ -1,7 +1,5 @@
 """Checks that the caller's JSON Web Token has all the scopes that a route needs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvstore.gateway.call import GatewayCall

@@ -6,8 +6,6 @@ Values are percent-encoded. That is not enough in a path, because many servers d
 So a value that could escape its path segment is rejected.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final

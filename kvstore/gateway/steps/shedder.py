@@ -1,7 +1,5 @@
 """Load shedding: limits concurrent requests per backend, so that a slow backend does not affect others."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ The choice follows from the request and the URLs alone, so all workers and gatew
 state. Rendezvous hashing makes sure that a URL which is added, removed or fails moves no other sessions.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Authenticates the caller by an API token from the store, and checks that the token allows the route."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

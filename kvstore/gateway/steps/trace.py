@@ -1,7 +1,5 @@
 """W3C Trace Context: the ids by which a request is traced across services."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Decides which waiting request gets a backend's next slot: callers take turns, up to a share each."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, OrderedDict
 

@@ -3,8 +3,6 @@
 The supervisor sends a `Start`, and then one byte for each `Report` that it wants. The worker stops when the
 socket closes, so no worker outlives its supervisor."""
 
-from __future__ import annotations
-
 from asyncio import StreamReader, StreamWriter
 
 import msgspec

@@ -1,7 +1,5 @@
 """One worker process, as the supervisor sees it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -2,8 +2,6 @@
 
 Each worker listens on the shared port itself (SO_REUSEPORT), so no request passes through this process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

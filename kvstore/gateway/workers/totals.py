@@ -1,7 +1,5 @@
 """Combines the metrics of all workers into the series that a single gateway has."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -2,8 +2,6 @@
 
 Arguments: the descriptor of its socket, the log level, and the configuration file if there is one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ The meta shard has their names, so a reader that has died is still known. Their 
 that an idle cluster writes nothing: the node that gets a change reader's report passes it to all others.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.base.runtime.protocols import Lane

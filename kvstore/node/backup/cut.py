@@ -14,8 +14,6 @@ out of the backup, if no shard decides one during the cut and none has committed
 keeps its record of a commit while another participant is prepared, so such a commit is seen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ that long after hearing a leader, this node promises not to vote for another nod
 restart, so if the setting was lowered, the node waits for the old duration before it starts.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any

@@ -9,8 +9,6 @@ The format version is 1 + the directory's minimum feature level. So even a relea
 levels refuses a directory that is too new for it.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Annotated, Any, Final
 

@@ -6,8 +6,6 @@ original and the peers that know better are down, although it lacks what the ori
 The file is empty, so that a full disk usually has room for it. Only an operator deletes it.
 """
 
-from __future__ import annotations
-
 import shlex
 from contextlib import suppress
 from typing import Final

@@ -4,8 +4,6 @@ The runner keeps answering after the node has become a member. A member's answer
 their boot, and stops seeds that come back with an empty disk.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """The format of small checksummed files: four magic bytes, the body's CRC32C (big endian), and the body."""
 
-from __future__ import annotations
-
 from kvstore.base.checksums import crc32c
 
 

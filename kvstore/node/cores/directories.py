@@ -6,8 +6,6 @@ belongs to a cluster member. The main node and the supervisor communicate only t
 block.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from typing import Final

@@ -6,8 +6,6 @@ block is read once for all of them, and the next one when they have all asked fo
 up only its own entries.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,8 +1,6 @@
 """When this node becomes a shard's leader, makes the shard adopt this node's settings for history and
 sessions."""
 
-from __future__ import annotations
-
 from kvstore.node.replication.calls import WriteCall
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica

@@ -12,8 +12,6 @@ which this module removes (pitfall 36 in docs/pitfalls.md). A replica's *incarna
 distinguishes it from earlier replicas of the same shard.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Runs a maintenance task: ops that a leader proposes to its shards by itself, one at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

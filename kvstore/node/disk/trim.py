@@ -7,8 +7,6 @@ Under a light load the caches and the log would grow for hours before they reach
 like a leak. So while all peers are reachable, they also drop what has not been needed for `age_s`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any
 

@@ -5,8 +5,6 @@ Meanwhile the node acknowledges nothing and its peers elect other leaders. Exiti
 the node (pitfall 22 in docs/pitfalls.md).
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

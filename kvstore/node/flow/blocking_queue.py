@@ -5,8 +5,6 @@ Their timeouts restart whenever a write of their queue succeeds. So they are ref
 or if the queue overflows.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A full link drops frames, including those of Raft. The writes are routed again on each tick, in order.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final

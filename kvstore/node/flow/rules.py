@@ -1,7 +1,5 @@
 """Decides which writes wait in a queue, and when a waiting write is refused."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from contextlib import suppress

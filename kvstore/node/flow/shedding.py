@@ -6,8 +6,6 @@ this node limits the bytes that it has in flight to the shard. The limit is what
 finished in about `WAIT_S`. Further requests are refused before they are read or built.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

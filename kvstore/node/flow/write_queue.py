@@ -5,8 +5,6 @@ leader keeps only a short stretch of work in its log. Other writes of clients wa
 once they can no longer finish in time. A leader has a queue only while it is behind, or takes large writes.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

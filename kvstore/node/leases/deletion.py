@@ -5,8 +5,6 @@ shard that may have keys of a generation; `HOME_SHARD` stands for the home itsel
 split, the keys may be in any of its descendants, so it is done only when all of them are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 

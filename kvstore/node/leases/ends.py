@@ -6,8 +6,6 @@ their keys. Its leader sends the deletions, so a new leader continues the work. 
 are deleted a few at a time, and an unreachable shard delays only its own keys.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

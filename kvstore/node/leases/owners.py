@@ -4,8 +4,6 @@ With authentication on, a lease belongs to the user that created it. A lease cre
 off belongs to the first user that uses it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ split since, or be a child that was lost while its parent was not. Either way it
 that now has its first hash token.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final, NamedTuple
 

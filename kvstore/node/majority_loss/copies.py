@@ -11,8 +11,6 @@ The other nodes put their copies aside for the operator (`repair/aside.py`). The
 like any replica that has left its group (`moves/orphans.py`).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from typing import Final

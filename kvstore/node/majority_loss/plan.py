@@ -9,8 +9,6 @@ know of a seal that its copy lacks, or have the parent but not yet the children.
 left continues from its part of its nearest ancestor.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple

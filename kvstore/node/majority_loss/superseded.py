@@ -6,8 +6,6 @@ serve the old data beside the recovered shard. So the leader of a recovered shar
 which reveals the recovery, to every node that connects to it. It uses a `MembershipQuestion` for that.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

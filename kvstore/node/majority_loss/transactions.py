@@ -10,8 +10,6 @@ which, because each shard must prepare before a deadline in its own clock, `not_
 the shard has lost its part for good, and the transaction is *torn*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 

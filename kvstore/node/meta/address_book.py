@@ -1,7 +1,5 @@
 """Knows which nodes exist and at which addresses, and learns from the peers when one has moved."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from kvstore.base.config import Config

@@ -5,8 +5,6 @@ node adds the user to the meta shard by an ordinary write. This opens no securit
 data directory already gives access to all data.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

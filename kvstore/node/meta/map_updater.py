@@ -4,8 +4,6 @@ A node with a replica of the meta shard reads the changes after each apply; othe
 has one. The saved copy is for the next start, when the node must know the members in order to contact them.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from itertools import starmap

@@ -5,8 +5,6 @@ node as removed once no shard's configuration includes it. A main node's record 
 extra nodes (`ClusterMap.effective`).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Turns the cluster map and the status reports of the nodes into the input of `kvstore.placement`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from kvstore.node.meta.cluster_map import DEAD, DRAINING, MEMBER, ClusterMap

@@ -4,8 +4,6 @@ The write barrier already refuses writes. But the data now changes elsewhere, so
 and no wait would ever end. The ports refuse those. Reads by the node itself and by administrators go on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Keeps the replica host's list of peers in line with the cluster's members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.base.runtime.protocols import Lane

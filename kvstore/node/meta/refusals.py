@@ -5,8 +5,6 @@ keys does not flood the log. A group's first refusal is logged at once, and late
 `QUIET_S`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

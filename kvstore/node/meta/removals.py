@@ -3,8 +3,6 @@
 This check runs on the leader of the meta shard. The replicas are moved away by the leaders of their shards.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

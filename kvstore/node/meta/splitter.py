@@ -4,8 +4,6 @@ Every step may be repeated, also late and by a deposed leader of the meta shard.
 own log, and the record `shards` changes only by compare-and-swap.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -1,8 +1,6 @@
 """The part of the balancer that moves leaderships away from unhealthy nodes and bad links, and into the
 preferred zones."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Final

@@ -1,8 +1,6 @@
 """Estimates how many tablets a node will have open, so that its process can divide its limit on open files
 among them."""
 
-from __future__ import annotations
-
 import math
 
 from kvstore.node.meta.cluster_map import ClusterMap

@@ -1,7 +1,5 @@
 """Validates an operator's request to move a replica, and computes the shard's new desired nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from kvstore.errors import InvalidArgument

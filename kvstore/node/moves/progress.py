@@ -1,7 +1,5 @@
 """Describes the progress of a shard's moves for operators."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import chain, repeat
 from typing import Final

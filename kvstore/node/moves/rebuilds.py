@@ -5,8 +5,6 @@ notices, by which a node reports a damaged replica. The leader then stops counti
 acknowledgements.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final, NamedTuple
 

@@ -14,8 +14,6 @@ is promoted first and the old voter is removed in a second step.
 Pure functions. Nothing is remembered between steps: any leader continues from the committed configuration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Transfers the leadership of shards to other nodes: on request, and before a clean stop."""
 
-from __future__ import annotations
-
 from kvstore.base.runtime.protocols import Lane
 from kvstore.node.disk.full_nodes import FullNodes
 from kvstore.node.replication.host import Host

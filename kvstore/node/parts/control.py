@@ -1,7 +1,5 @@
 """The control plane: the cluster's users, nodes, placement and feature level, all in the meta shard."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from kvstore.base.config.exposure import needs_authentication

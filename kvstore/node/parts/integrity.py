@@ -1,7 +1,5 @@
 """Finds the replicas that are damaged or differ from the others, and has them rebuilt."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from kvstore.node.health import Check, warning

@@ -1,7 +1,5 @@
 """Whether this node's replicas can serve: they know their leaders, have caught up, and are not closed."""
 
-from __future__ import annotations
-
 from kvstore.base.config import Config
 from kvstore.base.encoding.cluster_status import TroubleCode
 from kvstore.node.health import JOIN_S, Check

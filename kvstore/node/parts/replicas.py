@@ -1,7 +1,5 @@
 """The life of this node's replicas: they are opened, copied, moved, split, quarantined and destroyed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Runs the Raft groups, routes calls to them, and knows where each shard and its leader are."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from kvstore.base.runtime.protocols import Transport

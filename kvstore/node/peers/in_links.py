@@ -8,8 +8,6 @@ Each process picks a random number, its *epoch*. A new epoch means a restart if 
 silent. If it has not, two processes are running as the same node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final

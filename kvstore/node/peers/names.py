@@ -1,8 +1,6 @@
 """The host names of peers, for aiohttp. Its own resolver forgets a look-up when the dial times out, and runs
 all look-ups in the event loop's small pool."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ A leader lease relies on a quorum not voting for another leader. Each voter refr
 operator change the setting node by node.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 

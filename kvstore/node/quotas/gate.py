@@ -4,8 +4,6 @@ A write that adds nothing always passes. Any other is admitted, refused, or held
 (`ledger.py`). Followers count their use too, so that a new leader need not count first.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -13,8 +13,6 @@ larger write, in each other shard. The shares add up to 1 however shards split, 
 `SLACK` times the limit. A change of leader adds nothing, since a new leader must survey first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, Literal, NamedTuple
 

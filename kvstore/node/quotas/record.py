@@ -1,7 +1,5 @@
 """The meta shard's record `quotas`: a JSON object with a `Quota` for each name."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Annotated, Final

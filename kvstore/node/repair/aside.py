@@ -4,8 +4,6 @@ Each is a detached replica: its tablet (database) with the rest of its log appli
 It only lists them in its health report; `kvctl aside` exports and drops them.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress

@@ -6,8 +6,6 @@ forgot (`splits/children.py`). So the first start after the loss lists the seale
 Without the file, a start treats the loss as new.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Final

@@ -5,8 +5,6 @@ inherited by its children. A recovery makes it jump. A replica from before the j
 have writes that the recovered shard lacks, so it is never used again, and never deleted (`aside.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -10,8 +10,6 @@ to start without them, because their disk may just be unmounted. Once the replic
 starts and they can be rebuilt.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager

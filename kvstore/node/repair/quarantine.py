@@ -9,8 +9,6 @@ A replica is identified by its shard and its *incarnation*, a number that grows 
 shard.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import NamedTuple

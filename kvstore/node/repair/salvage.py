@@ -1,7 +1,5 @@
 """Reads what is left of a damaged replica on a stopped node, for an export. Changes none of its files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Writes a new tablet (the database of one replica) from a surviving replica and the rest of its log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Whether this node is cut off from its peers, judging by their heartbeats and the checks of its links."""
 
-from __future__ import annotations
-
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.replication.status import Status

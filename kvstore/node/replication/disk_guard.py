@@ -8,8 +8,6 @@ Ops that delete no key never wait: compaction, keepalives and the expiry of lock
 of a transaction count when it prepares, so its decision does not wait either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 

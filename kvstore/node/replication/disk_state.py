@@ -3,8 +3,6 @@
 These errors may pass, so they say nothing about the tablet's health (`health.py`).
 """
 
-from __future__ import annotations
-
 import logging
 
 from kvstore.types import ReplicaId, ShardId

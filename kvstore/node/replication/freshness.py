@@ -4,8 +4,6 @@ If an index was the shard's commit index at some time, a replica that has applie
 committed until then.
 """
 
-from __future__ import annotations
-
 from kvstore.types import LogIndex, ReplicaId
 
 

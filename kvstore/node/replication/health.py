@@ -3,8 +3,6 @@
 A replica that is out of service does nothing at all (`repair/quarantine.py`).
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final, NamedTuple
 

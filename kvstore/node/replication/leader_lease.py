@@ -9,8 +9,6 @@ down. That time covers every lease that can result from the rounds sent so far. 
 (`failover.py`), so the leader asks only for short leases, and only while calls are using them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Decides from the peers' heartbeats whether the links to them work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ Each heartbeat carries its sender's monotonic clock. Adding the time since its a
 what that clock reads now. The clocks need not agree, only run at nearly the same rate.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.node.replication.leader_lease import SLOWEST_PACE

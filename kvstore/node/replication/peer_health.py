@@ -1,7 +1,5 @@
 """What the other members of a replica's shard report of damage and disputes (`scrub/notices.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from kvstore.types import ReplicaId

@@ -5,8 +5,6 @@ wakes it, and all replicas are checked again twice per minimum election timeout.
 the ticks that it has missed since it last heard from its leader, so its election timeout is unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from kvstore.node.replication.replica import Replica

@@ -7,8 +7,6 @@
 Only one round is under way at a time, so under load more reads share each round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import count
 

@@ -8,8 +8,6 @@ A `WantedChanges` wait is a *skipper*. While it waits, no key that it wants has 
 to the newest revision before it runs again. A write thus costs the same however many nodes follow the shard.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Iterator, Mapping

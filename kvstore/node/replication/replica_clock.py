@@ -4,8 +4,6 @@ The leader writes the clock into every entry, and followers track it so that the
 lead. `shard_clocks.py` sends and logs the values. `led_term` is the term in which the replica leads, or None.
 """
 
-from __future__ import annotations
-
 from kvstore.raft import Core
 from kvstore.store import commands
 from kvstore.store.machine import Machine

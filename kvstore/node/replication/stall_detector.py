@@ -1,7 +1,5 @@
 """Distinguishes a hung disk from a process that was paused."""
 
-from __future__ import annotations
-
 
 class StallDetector:
     """Decides whether a log write is stuck: it has taken longer than `limit_s`, and enough checks, about

@@ -3,8 +3,6 @@
 Raft's own check of the quorum counts any reply, so it misses links that drop only large packets.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Container
 from typing import Final

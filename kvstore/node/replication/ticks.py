@@ -1,7 +1,5 @@
 """The schedule of the replica host's ticks. An overdue tick also reveals that the process has stalled."""
 
-from __future__ import annotations
-
 from kvstore.base.runtime.measures import Peak, Recent
 
 BACKLOG_S = 0.1

@@ -14,8 +14,6 @@ undecided at that time, so the read may be ordered before them. At the deadline,
 `conflict`, which is always safe to retry (pitfall 35 in docs/pitfalls.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Measures this node's disk, event loop and links, so that it can be scored against its peers."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Collection
 from statistics import median_low

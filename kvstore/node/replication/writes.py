@@ -7,8 +7,6 @@
 Writes that a transaction blocks wait in `txn_waiters.py`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ voter has it too. So a replica that has heard the other voters is safe if it ado
 no log that ends before theirs: its *floor*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace

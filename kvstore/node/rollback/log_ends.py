@@ -6,8 +6,6 @@ be a paused candidate, which still holds a vote that the peer has forgotten. So 
 log than that candidate, and never votes for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

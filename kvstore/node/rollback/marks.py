@@ -13,8 +13,6 @@ Only marks of one *lineage* are compared. A node begins a new lineage if damage 
 operator vouches for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -10,8 +10,6 @@ the word's lineage knows that it was used before, and so recognises the copy.
 The file is empty, so that it fits on a full disk, and the node needs no permission to read it.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Final

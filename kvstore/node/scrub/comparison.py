@@ -1,7 +1,5 @@
 """Scrubs all voters of a shard, compares their records at one log index, and tells each its verdict."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 

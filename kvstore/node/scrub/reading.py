@@ -4,8 +4,6 @@ The steps run in a thread, because they wait for the disk. They hold the GIL and
 which is why they must be short.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from functools import partial

@@ -8,8 +8,6 @@ old tablet is put aside, and the shard counts as differing until an operator dro
 installed all the same, because the shard may need this voter for its majority.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import closing

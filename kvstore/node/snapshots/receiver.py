@@ -10,8 +10,6 @@ fetch. If the sender drops the snapshot, the fetched chunks are kept until the n
 identical in the new snapshot are not fetched again (pitfall 18).
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable

@@ -6,8 +6,6 @@ manifest, so they cannot reach other paths. All disk work runs in order in one t
 never overtakes a read.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable

@@ -6,8 +6,6 @@ receiver, so a lost frame, a reconnect or a repeated request only costs time. Th
 `wire/snapshot_messages.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

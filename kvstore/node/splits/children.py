@@ -4,8 +4,6 @@ Both children are created by one batch in the node's log, and are hosted once th
 that leaves the sealed parent, from which they are made again. After that they must never be made again: a
 second creation would erase a child's votes and the entries that it has acknowledged."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from functools import partial

@@ -4,8 +4,6 @@ A tablet is the database of one replica. The copy is local and in no log: until 
 the next start deletes their directories. So a copy can be dropped at any time, and its failure never harms
 the parent."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from enum import Enum, auto

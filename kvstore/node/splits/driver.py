@@ -5,8 +5,6 @@ events. So it does not matter whether a seal arrives by the log, with a snapshot
 nothing is remembered over a restart. `docs/internals/splits.md` describes the whole procedure.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

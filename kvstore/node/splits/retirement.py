@@ -5,8 +5,6 @@ lost all their replicas, or were recovered from an older copy. So unless this no
 first queries them. While a child does not answer, the parent's replica stays, so that a recovery can use it.
 If a child has been recovered since the split, the parent's replica is put aside for the operator."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

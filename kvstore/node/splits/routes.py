@@ -1,7 +1,5 @@
 """Tells the router on which nodes to look for each shard, also for those that a split has just made."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvstore.node.meta.cluster_map import ClusterMap

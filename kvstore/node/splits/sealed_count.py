@@ -8,8 +8,6 @@ The count has no file of its own. A start takes it from the saved cluster map an
 log lists, so a node that has had a child never again routes to its parent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvstore.base.runtime.protocols import Lane

@@ -3,8 +3,6 @@
 Keys are in their stored form. A Redis key is its name behind the prefix of its database. No value is kept.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from heapq import nlargest

@@ -5,8 +5,6 @@ A line is written when its act ends, but has the time at which the act began. So
 the keys as they were before the act. The newest lines are also kept in memory, for `kvctl audit`.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections import Counter, deque

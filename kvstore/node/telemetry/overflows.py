@@ -1,7 +1,5 @@
 """Reports the rate limit policies whose counters have filled `limits.policy_bytes_max`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

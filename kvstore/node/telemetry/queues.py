@@ -4,8 +4,6 @@ They are read from the tablets at each scrape, so that puts and takes pay nothin
 the whole node, however many shards it leads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from heapq import nlargest

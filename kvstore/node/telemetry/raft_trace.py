@@ -33,8 +33,6 @@ The trace leaves out the heartbeats between nodes, syncs, compaction, the transf
 leader forgets of a peer whose disk is damaged.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import IO, Any

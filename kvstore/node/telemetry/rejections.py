@@ -1,7 +1,5 @@
 """Counts the checks that this node has recently rejected, by policy and subject."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Final

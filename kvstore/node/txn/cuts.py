@@ -6,8 +6,6 @@ may include only half of some transaction. A cut therefore adds single later rev
 the transactions that it includes in another shard. `docs/internals/transactions.md#cuts` has the proof.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A transaction, divided among the shards of one shard map."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from kvstore.node.replication.calls import Requester

@@ -16,8 +16,6 @@ commit. If a participant has split, its leftmost descendant (`replication/routin
 and resends in its place.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from kvstore.base.runtime.promises import gather, spawn

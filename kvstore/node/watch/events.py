@@ -1,7 +1,5 @@
 """A change as watches receive it, and the two interfaces by which a watch sends changes to its client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, Protocol
 

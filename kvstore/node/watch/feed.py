@@ -12,8 +12,6 @@ A cursor moves a page at a time. The subscriptions that match a page are then *d
 until they have taken their events, which they do in slices. The cursor reads on when none is due.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable
 from dataclasses import dataclass, field

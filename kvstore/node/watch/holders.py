@@ -1,7 +1,5 @@
 """Counts the open watches of each caller."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 

@@ -5,8 +5,6 @@ is split, each subscription to its feed continues at the same position in the fe
 have the parent's history too, so it does not matter how much of it was delivered before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, MutableMapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Finds the subscriptions that match a key, with one table for exact keys and one for each prefix length."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain, repeat
 from operator import attrgetter

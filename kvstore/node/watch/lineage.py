@@ -8,8 +8,6 @@ whichever shards are split. Clients rely on that.
 A node that gets a list from a newer map than its own asks the shards before it refuses it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from kvstore.errors import Compacted

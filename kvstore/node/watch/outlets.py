@@ -1,7 +1,5 @@
 """Queues the tails whose client reads too slowly. Thousands may share one *outlet*, a stream to a client."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from functools import partial

@@ -12,8 +12,6 @@ Clients get positions as opaque strings. A position is either a list that covers
 revisions and ordinals, so an `At` of the parent is valid in both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise, repeat
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ Such keys stay in one shard however often it splits, so a tail has a single posi
 a tail leaves the feed, and later reads the changes that it has missed from the change log.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from functools import partial
 from operator import attrgetter

@@ -5,8 +5,6 @@ is full, the watch leaves its feeds and later resumes from the change log. So a 
 reads, and misses nothing unless the log is compacted in the meantime.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Protocol

@@ -1,7 +1,5 @@
 """One call of a method as its handler sees it: the context for the service, and the ways to answer."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final, Protocol, runtime_checkable

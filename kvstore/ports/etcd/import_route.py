@@ -1,7 +1,5 @@
 """The route with which `kvctl import` brings keys over from an etcd."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, NotRequired, TypedDict
 

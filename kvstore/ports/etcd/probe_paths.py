@@ -1,8 +1,6 @@
 """The paths of etcd's health probes. They are in a module of their own, which can be imported without the
 optional packages of the etcd port."""
 
-from __future__ import annotations
-
 from typing import Final
 
 CHECKS: Final = {

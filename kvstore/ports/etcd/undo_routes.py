@@ -1,7 +1,5 @@
 """The routes with which `kvctl backup restore --etcd` restores keys to an earlier state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TypedDict
 

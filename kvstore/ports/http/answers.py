@@ -1,7 +1,5 @@
 """Sends long answers piece by piece, so that they do not block the loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The routes with which `kvctl backup` takes a backup and restores one."""
 
-from __future__ import annotations
-
 from typing import Final, TypedDict
 
 import msgspec

@@ -1,7 +1,5 @@
 """The routes of the change stream, which `kvctl backup follow` and `kvctl mirror` read."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.backup_format.messages import (

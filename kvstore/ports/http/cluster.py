@@ -1,7 +1,5 @@
 """The routes that administer the cluster and its nodes."""
 
-from __future__ import annotations
-
 from typing import Final, TypedDict
 from urllib.parse import quote
 

@@ -1,8 +1,6 @@
 """Serves the console's files, which lie in the folder `ui`. They hold no data and are public: the console
 gets everything through the other routes, with its user's token."""
 
-from __future__ import annotations
-
 from functools import cache
 from importlib import resources
 from typing import Final, NamedTuple

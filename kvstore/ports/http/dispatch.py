@@ -1,7 +1,5 @@
 """The entry for all HTTP requests: authenticates the caller, finds the route, and calls its handler."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """The routes that list, get, put and delete documents: the named JSON values that configure an extension."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final, TypedDict

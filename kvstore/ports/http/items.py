@@ -1,7 +1,5 @@
 """Items and the results of writes, as they appear in JSON and MessagePack answers."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any, Required, TypedDict

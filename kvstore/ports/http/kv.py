@@ -1,8 +1,6 @@
 """The routes of one key: get, put, delete, incr, touch and its last deletion. This is the hot path, so
 response headers are formatted directly as bytes."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

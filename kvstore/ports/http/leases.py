@@ -1,7 +1,5 @@
 """The routes of leases."""
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 import msgspec

@@ -1,8 +1,6 @@
 """The routes of locks and elections. Each request for a lock gets an entry in the lock's queue. The `token`
 in paths and answers is that entry's unguessable id (its "claim"), in hexadecimal."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NotRequired, TypedDict
 
 import msgspec

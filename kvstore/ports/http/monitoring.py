@@ -1,7 +1,5 @@
 """The routes that describe a node: health checks, metrics, limits, the routing table and a start page."""
 
-from __future__ import annotations
-
 import html
 from typing import Final, Required, TypedDict
 

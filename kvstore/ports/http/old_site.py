@@ -1,7 +1,5 @@
 """Which requests a cluster still serves after a switchover has replaced it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.ports.http.exchange import Exchange

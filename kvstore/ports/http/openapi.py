@@ -1,7 +1,5 @@
 """Builds the OpenAPI 3.1 document from the routes. The schemas are derived from the types of their bodies."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any, Final, TypedDict

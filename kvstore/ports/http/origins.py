@@ -1,7 +1,5 @@
 """Keeps the pages of other sites from using the store through a browser."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The bodies of the requests and answers of work queues."""
 
-from __future__ import annotations
-
 from typing import Annotated, NotRequired, TypedDict
 
 import msgspec

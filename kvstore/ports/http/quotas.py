@@ -1,7 +1,5 @@
 """The routes of quotas, and of the space that prefixes take."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 import msgspec

@@ -1,7 +1,5 @@
 """The routes of a key range: scan, count and delete."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from typing import Final, Literal, TypedDict
 

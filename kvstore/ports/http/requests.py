@@ -8,8 +8,6 @@ A request that waits does not delay the others, unless `RUNNING_MAX` are running
 the answers of all started requests must fit into memory.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Iterable, Iterator

@@ -1,8 +1,6 @@
 """How a handler declares its route. The dispatcher and the OpenAPI document both work from these
 declarations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Annotated, Any, Final, NamedTuple, TypeVar

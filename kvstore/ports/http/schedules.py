@@ -1,7 +1,5 @@
 """The routes of schedules, which put periodic jobs into work queues."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 import msgspec

@@ -1,7 +1,5 @@
 """The routes that list shards, transfer their leadership, and move, verify or rebuild their replicas."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypedDict
 
 import msgspec

@@ -1,7 +1,5 @@
 """The routes with which `kvctl mirror` feeds a standby cluster, and a promotion or a switchover opens it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -3,8 +3,6 @@
 An audit line gets the ids of tokens only after a success, because a refused id may be the token itself.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, TypedDict
 
 import msgspec

@@ -1,7 +1,5 @@
 """`GET /v1/watch`: a stream of changes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.base.encoding import api

@@ -1,7 +1,5 @@
 """Encodes the messages of a watch as lines of JSON, or as server-sent events."""
 
-from __future__ import annotations
-
 from typing import Any, Final, Literal, Required
 
 import msgspec

@@ -1,7 +1,5 @@
 """The routes that list and read the keys of Redis' databases, for the console."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Required, TypedDict
 

@@ -1,7 +1,5 @@
 """The socket of the Redis port."""
 
-from __future__ import annotations
-
 import math
 
 from msgspec.structs import replace

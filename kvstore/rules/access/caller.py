@@ -1,7 +1,5 @@
 """The sender of a request. The service layer authorizes each key, range and feature through it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import Final

@@ -1,8 +1,6 @@
 """All users, roles and tokens of a cluster, as one record. A rule that spans several of them, such as "at
 least one administrator remains", can then be enforced by comparing a single revision."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from hmac import compare_digest

@@ -5,8 +5,6 @@ token contains the user's name, a request can be attributed to a user without ve
 sessions separate for each user even while authentication is off.
 """
 
-from __future__ import annotations
-
 import binascii
 import re
 from base64 import b64decode

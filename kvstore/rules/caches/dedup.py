@@ -6,8 +6,6 @@ epoch that it knew when it first sent the put. If the leader still remembers tha
 exactly once. Otherwise the put is rejected as too old.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Parses the document that defines a cache in the memory of the nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A miss tells the client how many deletes the node has counted. The client sends 
 value that it has loaded. Unlike memcache's leases, this needs no memory for a miss.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from mmh3 import mmh3_x64_128_uintdigest

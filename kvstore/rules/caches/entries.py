@@ -1,7 +1,5 @@
 """A cache with a bound on the total weight of its entries, each of which may have a time to live."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from typing import Any, Final, Protocol
 

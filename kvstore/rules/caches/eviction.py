@@ -1,7 +1,5 @@
 """The interface of an eviction policy. Every method takes amortized constant time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """An index of a cache's keys by the second in which they expire."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from itertools import islice
 

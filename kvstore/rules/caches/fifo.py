@@ -1,7 +1,5 @@
 """First in, first out: evicts the entry that was written longest ago."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Any

@@ -4,8 +4,6 @@ Keys are grouped by their number of uses. A read does not move a key: the key is
 up for eviction.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Least recently used: evicts the entry that was read or written longest ago."""
 
-from __future__ import annotations
-
 from kvstore.rules.caches.fifo import Fifo
 
 

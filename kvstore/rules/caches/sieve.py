@@ -4,8 +4,6 @@ was used since the hand last passed it.
 The queue is stored in two parts, split at the hand. The hand moves by transferring an entry between them.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Any

@@ -7,8 +7,6 @@ FNV alone would fill the buckets unevenly, and would correlate experiments with 
 percentages, and cannot distinguish `exp1` with user `1u` from `exp11` with user `u`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

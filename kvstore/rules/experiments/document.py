@@ -13,8 +13,6 @@ or of a plain flag, which has `enabled` and no variants:
 Errors are `InvalidArgument`s that name the field (see `kvstore.rules.documents`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from itertools import zip_longest

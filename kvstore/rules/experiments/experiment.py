@@ -1,7 +1,5 @@
 """Assigns users to the variants of an experiment."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Mapping
 from itertools import accumulate, pairwise, zip_longest

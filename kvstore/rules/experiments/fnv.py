@@ -1,7 +1,5 @@
 """FNV-1a with 32 bits (RFC 9923)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 OFFSET: Final = 0x811C9DC5

@@ -1,7 +1,5 @@
 """Conditions on the attributes of a user. To take part, a user must meet all conditions of one rule."""
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable, Mapping, Sequence

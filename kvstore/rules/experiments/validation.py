@@ -4,8 +4,6 @@ Such a definition is rejected when it is written. An experiment that is already 
 its users keep their variants. It can always be switched off, so it is checked only while it is on.
 """
 
-from __future__ import annotations
-
 import re
 from calendar import monthrange
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 It also accepts the forms that apps report: a leading `v`, leading zeros, and any count of numbers.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, NamedTuple
 

@@ -12,8 +12,6 @@ never decrease. In any interval of one period, each algorithm admits at most:
     leaky-bucket      the same, but `delay_ms` spaces the requests so that only `rate` start per period
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ admit up to `prefetch` x `rate` more than the limit. A second counter, of outsta
 that bound.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple

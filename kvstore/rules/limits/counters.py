@@ -1,7 +1,5 @@
 """In-memory rate limit counters with a bound on their total size."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import TYPE_CHECKING, AnyStr, Final

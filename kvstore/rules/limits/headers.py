@@ -4,8 +4,6 @@ RateLimit-Policy: "api-minute";q=100;w=60
 RateLimit: "api-minute";r=57;t=21
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The numbers that limit one counter, and their binary form at the start of the counter's state."""
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
 from typing import Final

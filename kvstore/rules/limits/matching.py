@@ -1,7 +1,5 @@
 """Finds the policies that apply to a caller, and the subject and limit for each of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cache
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The caller of a rate-limited request, and the subjects (like `user:ann`) under which it is counted."""
 
-from __future__ import annotations
-
 import re
 from hashlib import sha256
 from ipaddress import IPv4Address, IPv6Address, ip_address

@@ -4,8 +4,6 @@ This module checks the grants. `view/node_view.py` gathers the cluster's state, 
 the changes.
 """
 
-from __future__ import annotations
-
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize, check_fields
 from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, PlanRow, ShardRow
 from kvstore.errors import NoLeader, NotFound

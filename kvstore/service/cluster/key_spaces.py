@@ -1,7 +1,5 @@
 """Translates a stored key or prefix into the terms of the port that it belongs to."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple, Required, TypedDict
 
 from kvstore.base.encoding.bodies import named_bytes

@@ -1,7 +1,5 @@
 """What probes, monitoring systems and clients ask a node: health, metrics, limits and the routing table."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple, Required, TypedDict, cast
 
 import msgspec

@@ -1,7 +1,5 @@
 """The cluster at a glance: its state, its load, and the findings of `kvctl doctor`."""
 
-from __future__ import annotations
-
 from typing import Final, TypedDict
 
 import msgspec
@@ -13,6 +11,7 @@ from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.diagnosis import checks, links
 from kvstore.service.diagnosis.disks import DiskUse, disk_uses
+from kvstore.service.diagnosis.links import Matrix
 from kvstore.service.diagnosis.load import ClusterLoad, cluster_load
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, RelayedMetrics
 from kvstore.service.view.node_view import ClusterSurvey
@@ -44,7 +43,7 @@ class Overview(msgspec.Struct, frozen=True):
     interval_s: float
     load: ClusterLoad
     findings: list[FindingRow]
-    links: links.Matrix
+    links: Matrix
     disks: dict[str, DiskUse]
 
 

@@ -1,7 +1,5 @@
 """Tells what a change would do to the placement of the replicas."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial

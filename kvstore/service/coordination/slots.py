@@ -4,8 +4,6 @@ A *slot* is a moment at which a schedule wants a job. A schedule's record says u
 settled. That time only grows, so no slot is due twice.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from datetime import UTC, datetime
 from functools import cache

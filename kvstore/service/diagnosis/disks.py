@@ -1,7 +1,5 @@
 """What takes the disk of each machine."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Final, TypedDict

@@ -1,8 +1,6 @@
 """The links between the nodes. They are read from each node's own metrics, because one node alone cannot tell
 a dead peer from a broken link."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.base.encoding.cluster_status import single_nodes

@@ -1,7 +1,5 @@
 """The load on a node and on the cluster in the time between two samples."""
 
-from __future__ import annotations
-
 from typing import Final, TypedDict
 
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, quantile

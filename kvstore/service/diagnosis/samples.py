@@ -1,7 +1,5 @@
 """A sample of a cluster: its status, and each node's metrics and clock."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, TypedDict
 

@@ -9,8 +9,6 @@ loaded one at a time, and large ones in a thread. The previous version stays act
 loaded.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Sequence

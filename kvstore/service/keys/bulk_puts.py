@@ -4,8 +4,6 @@ Bulk loads and the clients' coalesced calls send such batches. At 80,000 puts a 
 put takes 8 % of a core.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """Asks shards for their revisions, and so learns of splits that this node has not heard of."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 

@@ -7,8 +7,6 @@ It takes the three rounds of `docs/internals/transactions.md`, but usually only 
 3. Otherwise each shard lists its votes and commits since then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 
 from kvstore.base.runtime.promises import gather, spawn

@@ -1,7 +1,5 @@
 """Opens watches: decides where each one starts, and which keys its caller may see."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain

@@ -1,7 +1,5 @@
 """Adds up what the nodes report of each other's lag (`node/disk/log_needs.py`)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container
 

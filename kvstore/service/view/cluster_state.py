@@ -3,8 +3,6 @@
 These structs are sent to clients as they are, so their field names are part of the API.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.base.encoding.cluster_status import Behind

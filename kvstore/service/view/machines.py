@@ -1,8 +1,6 @@
 """Combines the status rows of a machine's nodes into one row. A machine has several nodes if it runs
 `kvstored --cores`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -3,8 +3,6 @@
 Clients only send it back. It stays below 2**53, so that every JSON parser reads it exactly.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.placement import ShardMap

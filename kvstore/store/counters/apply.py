@@ -15,8 +15,6 @@ has spent more than half of its limit. If no room is freed, the request is evalu
 Existing counters are always charged, so made-up subjects neither fill the tablet nor reset a busy counter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Final

@@ -5,8 +5,6 @@ change is found by several seeks, and here by one look-up. `store/kv/history.py`
 An applied revision never changes, so an index cannot become wrong.
 """
 
-from __future__ import annotations
-
 import weakref
 from bisect import bisect_left
 from collections.abc import Iterator

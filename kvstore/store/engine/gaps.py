@@ -5,8 +5,6 @@ one. So the first key of a busy queue would cost as much as all keys that were d
 range in which a scan has found many tombstones and no record. Later scans leave it out.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final

@@ -10,8 +10,6 @@ Two generations approximate LRU. A record that a batch uses moves to the young g
 generations that share a budget are full, each cache drops its old generation and the young one becomes old.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final

@@ -12,8 +12,6 @@ An engine raises `DiskFull` (nothing was written, and the call may be repeated) 
 `Corrupt` means that stored data is inconsistent, and `DiskFailed` that the files are inaccessible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 

@@ -5,8 +5,6 @@ with RocksDB when its write-ahead log is off. The file holds 8 bytes of magic an
 CRC32C of the rest, and the msgpack array `[key, value, key, value, ...]` in key order.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain

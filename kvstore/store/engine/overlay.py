@@ -1,7 +1,5 @@
 """Keeps writes in memory above a tablet that must not change, so that log entries can be applied to it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from heapq import merge
 from typing import Any

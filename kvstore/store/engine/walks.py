@@ -4,8 +4,6 @@ An engine does not say at which key a scan has failed. So both walks find that k
 as numbers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

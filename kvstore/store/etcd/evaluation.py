@@ -5,8 +5,6 @@ checked, and then they run in order. Their writes are only collected, so a tree 
 no effect. The limits here decide results, so they are part of the log's format.
 """
 
-from __future__ import annotations
-
 import heapq
 import operator
 from bisect import bisect_left, insort

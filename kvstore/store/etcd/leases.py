@@ -5,8 +5,6 @@ its keys are in one shard. That is why its end can delete the keys in the same o
 here decide results, so they are part of the log's format.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.store import deadlines

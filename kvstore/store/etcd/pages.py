@@ -1,7 +1,5 @@
 """Reads a range of etcd's keys at a revision, a page at a time, so that no read holds up the event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final

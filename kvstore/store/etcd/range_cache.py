@@ -7,8 +7,6 @@ The cache is written through: it sees every batch that the tablet gets, and so a
 result may depend on whether a range is cached, because each replica caches other ranges.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 from operator import itemgetter

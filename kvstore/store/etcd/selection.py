@@ -4,8 +4,6 @@ A large range is read in pages, in the order of its keys. Each page is reduced t
 that may still be in the answer, and so is their concatenation. `finish` makes the answer of the last ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import itemgetter
 from typing import Any, Final

@@ -3,8 +3,6 @@
 All of them have one hash tag, so they are in one shard and share its revisions, however often shards split.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Any, Final

@@ -4,8 +4,6 @@ A request is a *tree*: a Range, Put or Delete, or a Txn whose branches hold furt
 here, and `range_end` means what it does in etcd (`space.stored_range`). Trees are disk and wire format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated, Any, Final
 

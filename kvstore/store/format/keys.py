@@ -49,8 +49,6 @@ key has each 0x00 replaced by 0x00 0xff and ends with 0x00 0x00. This preserves 
 the markers of a key apart from those of longer keys that begin with it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 META: Final = b"m"

@@ -6,8 +6,6 @@ the replicated time that log entries carry.
 A replaced version is stored as the unchanged head record, so keeping history needs no repacking.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Protocol

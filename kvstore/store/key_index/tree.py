@@ -7,8 +7,6 @@ It is a buffered tree: created and deleted names wait in an inner block until en
 child. So writes of random keys do not each rewrite a leaf. A leaf is a block without children.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 The index is replicated state and part of the state hash, so the sizes here are part of the log's format.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from itertools import pairwise

@@ -4,8 +4,6 @@ A lease id gets a new generation number each time it is granted. A lease's home 
 the lease itself. `not_after` is a deadline in the shard clock, after which a shard refuses the op.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple

@@ -9,8 +9,6 @@ The log of a shard that was made by a split has blanks, with an empty key, for t
 They are never returned, but they count among the changes of their revision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby
 from typing import Any, Final, TypedDict

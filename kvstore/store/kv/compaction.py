@@ -21,8 +21,6 @@ The pin of a change reader is weaker. It does not keep the shard from splitting,
 children inherit it, and it yields to a `CompactHistory` that names a revision.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice, pairwise

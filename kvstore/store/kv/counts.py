@@ -1,8 +1,6 @@
 """Counts the keys that a range had at a revision: takes the present count from the key index, and corrects it
 by the changes made since that revision."""
 
-from __future__ import annotations
-
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format.records import Meta
 from kvstore.store.key_index import tree

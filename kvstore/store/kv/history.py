@@ -8,8 +8,6 @@ other keys. A reader cannot know which way is cheaper, so it does both: for the 
 it adds a proportional stretch of the log to a `ChangeIndex`, which answers later look-ups.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from functools import cached_property

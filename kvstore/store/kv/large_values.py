@@ -7,8 +7,6 @@ names the record, so compaction deletes it together with the last version that r
 A tablet begins to do this with its first `SeparateValues`, so earlier entries replay unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -22,8 +22,6 @@ A transaction across shards reserves the key when it votes, and attaches it when
 in between, the deletion of its keys finds the reservation, waits for the decision, and then deletes the key.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -8,8 +8,6 @@ tombstone, so that a late put is refused, and then deletes a slice of the keys w
 idempotent.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from typing import Final

@@ -36,8 +36,6 @@ passed over, and soon afterwards removed. Waiters that went silent with the hold
 little later than it. So when a holder expires, a shorter silence is enough.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

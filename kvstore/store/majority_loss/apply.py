@@ -10,8 +10,6 @@ The revision then jumps above any that the lost replicas can have issued. So fen
 watch positions and cursors are refused.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from kvstore.store.majority_loss.ops import BeginRecovery, EndRecovery, Settle, SettleResult

@@ -5,8 +5,6 @@ take finds the item. So a queue needs no timer, and a copy of its keys at any re
 op's changes share one revision, and it writes no key twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final

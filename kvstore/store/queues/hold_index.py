@@ -10,8 +10,6 @@ A leader has the index built when its shard first has a hold (`IndexHolds`). Unt
 the `d/` keys.
 """
 
-from __future__ import annotations
-
 import heapq
 import struct
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ probably just died. Items that have come back more often, or that were put with 
 ones. So jobs that always fail get at most every second delivery.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

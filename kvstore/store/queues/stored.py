@@ -1,8 +1,6 @@
 """Reads and changes the keys of one queue, and keeps its summary up to date. `layout.py` describes the
 keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

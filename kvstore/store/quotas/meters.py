@@ -5,8 +5,6 @@ scanned. Nothing is stored, so ops write the same bytes with and without quotas,
 copied or split simply counts again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvstore.store.engine.interface import Engine

@@ -1,7 +1,5 @@
 """What counts against a quota: the name and the value of each present key. History does not count."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Final

@@ -1,7 +1,5 @@
 """Applies the committed writes of Redis commands to the store, and handles the expiry of Redis keys."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from itertools import islice
 from typing import Final

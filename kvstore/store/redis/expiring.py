@@ -1,7 +1,5 @@
 """Finds the keys of a range that have a deadline, without reading the range."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

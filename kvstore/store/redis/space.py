@@ -5,8 +5,6 @@ All records of a database have one hash tag, so they are in one shard, however o
 port loads no Redis code; a test compares the two.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ A shard stages one write at a time, and `keys.STAGING` lists its records. `Commi
 (`apply.py`). They are dropped by the next write's first part, a new term, a split or `DropStaged`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import msgspec

@@ -9,8 +9,6 @@ increasing, and old watch positions and cursors are refused. The shard clock jum
 the old cluster's. So the retry of a write that may be in the backup is too old to be executed again.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

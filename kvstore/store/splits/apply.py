@@ -4,8 +4,6 @@ Each replica makes the shard's children from its sealed tablet, at a time of its
 bytes, so after the entry of the seal only the applied position and the Raft configuration change.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.store.format import keys

@@ -10,8 +10,6 @@ before it is copied, the parent applies nothing until it is. So writers cannot o
 
 The children depend only on the sealed tablet: not on when the copy began, or on how it was sliced."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final

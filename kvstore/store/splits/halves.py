@@ -7,8 +7,6 @@ The rules are disk format. Replicas that run different releases must make the sa
 changes, and a record without a rule is fatal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final

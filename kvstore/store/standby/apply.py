@@ -13,8 +13,6 @@ are deleted when the source deletes them. Until the promotion, a mirrored lease 
 know which shards have its keys, and held items of queues keep their deadlines by the source's clocks.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -5,8 +5,6 @@ the source's revisions becomes one revision. The other keys come from any shards
 the cut. So all of them share one revision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 

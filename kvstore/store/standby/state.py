@@ -1,7 +1,5 @@
 """The records of a standby. `apply.py` explains how they change."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from typing import Final

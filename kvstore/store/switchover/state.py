@@ -1,7 +1,5 @@
 """The records of a switchover: the write barrier at the source, and the decision at the standby."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -12,8 +12,6 @@ tries from its session.
 Apply never waits. A prepare that meets a lock votes no, or returns LOCKED if it has `waits` set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

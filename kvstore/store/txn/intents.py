@@ -13,8 +13,6 @@ A prepared transaction has a shared lock on each key that it only compares or re
 each key that it writes. A command that conflicts with a lock applies as LOCKED, before any of its ops runs.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable, Sequence, Sized
 from typing import TYPE_CHECKING, Any, Final, NamedTuple

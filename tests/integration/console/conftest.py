@@ -1,7 +1,5 @@
 """One furnished cluster and one browser for all files of this folder. Each test uses names of its own."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The console's page of the audit log."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import expect
 

@@ -1,7 +1,5 @@
 """Every command that the console prints is run by a shell, as it is printed."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

@@ -6,8 +6,6 @@ node's restart.
 Another site can neither write nor frame the console.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

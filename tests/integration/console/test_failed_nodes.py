@@ -1,7 +1,5 @@
 """What the overview, the activity and the audit log say of nodes that are frozen or have restarted."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

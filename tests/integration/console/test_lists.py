@@ -1,7 +1,5 @@
 """The console's lists of keys and members: nothing is cut silently, and an empty list says why."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

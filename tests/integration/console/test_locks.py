@@ -1,7 +1,5 @@
 """The console's page of locks and elections."""
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import ThreadPoolExecutor
 from urllib.error import HTTPError

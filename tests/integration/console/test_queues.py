@@ -1,7 +1,5 @@
 """The console's pages of queues, jobs and schedules."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import expect
 

@@ -1,7 +1,5 @@
 """The console's pages of rate limits and of the gateway's tokens."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import expect
 

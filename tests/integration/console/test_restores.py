@@ -1,7 +1,5 @@
 """A restore in the console writes the version that was the last, or was chosen, with all that it had."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

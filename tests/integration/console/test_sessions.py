@@ -1,7 +1,5 @@
 """The console shows and offers what the present token allows, and nothing of an earlier user's."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

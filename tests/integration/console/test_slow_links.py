@@ -1,7 +1,5 @@
 """The console's dialogs behind a proxy that delays and drops answers."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import expect
 

@@ -1,7 +1,5 @@
 """What the console's pages say of empty lists, rates, flags, missing rights and failed nodes."""
 
-from __future__ import annotations
-
 import json
 import re
 

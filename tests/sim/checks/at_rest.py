@@ -1,7 +1,5 @@
 """Checks of a cluster *at rest*: one that has had no requests and no faults for a while."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from math import ceil

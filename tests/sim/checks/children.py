@@ -1,7 +1,5 @@
 """Checks each new replica of a split against the sealed replica from which it was copied."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from kvstore.node.replication.replica import Replica

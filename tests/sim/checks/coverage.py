@@ -1,7 +1,5 @@
 """Coverage of simulated runs: the rare states and faults that occurred, and the modules that are faked."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

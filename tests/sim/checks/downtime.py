@@ -9,8 +9,6 @@ lease must live, and no increment may be applied again.
 A wall clock that is behind may keep the downtime from counting. Then only "never early" is demanded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

@@ -3,8 +3,6 @@
 The check does not read the log. It compares the messages that a replica sent with its state after a restart.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.node.replication.replica import Replica

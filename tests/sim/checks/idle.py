@@ -4,8 +4,6 @@ A key with a TTL is written to each shard, and then leadership is transferred re
 advances the shard clocks, and yet no change of leader may lengthen or shorten a key's life (pitfalls 4, 42).
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Invariants of the nodes' internal state, checked after every event of a simulated run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING

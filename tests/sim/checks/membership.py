@@ -1,7 +1,5 @@
 """Invariants of shard membership while replicas are added and removed."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from kvstore.node.repair.quarantine import QuarantinedReplica

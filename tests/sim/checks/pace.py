@@ -6,8 +6,6 @@ behind during outages. After a downtime it leaps, but must never regain what it 
 `downtime.py` checks that it leaps far enough.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from kvstore.node.replication.replica import Replica

@@ -3,8 +3,6 @@
 The Raft core trusts the replica host about syncs. This check uses the log's own index of synced records.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from kvstore.node.replication.replica import Replica

@@ -1,7 +1,5 @@
 """A node logs an unexpected exception of a coroutine, a job or a request, and goes on. Tests must not."""
 
-from __future__ import annotations
-
 import logging
 import traceback
 from collections.abc import Iterator

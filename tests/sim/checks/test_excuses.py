@@ -1,7 +1,5 @@
 """Each excuse of a checker covers the harmless state that it is for, and nothing more."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Regression tests of the invariant checker itself."""
 
-from __future__ import annotations
-
 import builtins
 
 import pytest

@@ -1,8 +1,6 @@
 """Wherever the layout allows it, a shard survives the loss of any zone. This is judged by the real voters,
 and without the planner's code."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from kvstore.node.meta.cluster_map import MEMBER

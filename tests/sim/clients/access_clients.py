@@ -4,8 +4,6 @@ Each user is removed again. The meta shard keeps every version of the users' rec
 more users it would grow faster than the slowest drawn snapshot travels, and no replica could catch up.
 """
 
-from __future__ import annotations
-
 import json
 from random import Random
 

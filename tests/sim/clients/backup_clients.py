@@ -1,7 +1,5 @@
 """Backups during transfers: at the revisions of a backup, each transfer must be complete or absent."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Clients of a cache in the nodes' memory. After a miss they load and put the entry, as applications do."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -5,8 +5,6 @@ another node until its deadline, and then records "unknown". Callers without an 
 twice. Each kind of client is a subclass in its own file; see `crowd.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 A checkup is prepared first and judged later, so its leases, waits and watches can be older than a fault.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Callable, Coroutine

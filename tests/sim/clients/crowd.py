@@ -6,8 +6,6 @@ draws from `stage.rng_of(kind)`, so that a new kind does not change the draws of
 violations in `check`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import NamedTuple

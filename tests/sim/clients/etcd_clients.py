@@ -1,8 +1,6 @@
 """Clients of the etcd port: registers and counters for the checker of linearizability, and watches for the
 checker of watches. They make the same calls as the clients of the chaos runs (`chaos/etcd_requests.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

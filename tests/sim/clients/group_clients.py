@@ -3,8 +3,6 @@
 All pages of a scan must show the same state of the shard.
 """
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Clients of single keys (registers and counters) that record a history for the linearizability checker."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

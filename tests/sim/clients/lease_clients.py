@@ -4,8 +4,6 @@ Some lease ids are granted again right after a revoke, while messages about the 
 be in flight.
 """
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Clients that check rate limits by user, by address, and by both at once, while the policies change."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

@@ -3,8 +3,6 @@
 Sometimes they hang up while waiting, or abandon a lock without releasing it.
 """
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

@@ -3,8 +3,6 @@
 Whatever fails, what was ordered has either been paid, once, or is still in the queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

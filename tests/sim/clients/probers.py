@@ -4,8 +4,6 @@ Ordinary clients hit such a moment only by chance, and are often stuck in an ear
 node, one prober reads repeatedly with a short timeout, and another starts writes.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

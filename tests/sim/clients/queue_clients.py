@@ -1,8 +1,6 @@
 """Producers and workers of a few work queues. A worker may hang up while it waits, or abandon its item.
 Some work in turns, and some jobs are cancelled while their workers go on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

@@ -1,8 +1,6 @@
 """Publishers and subscribers of the Redis port. Each message is unique, and all go through one database, so
 they have one order. A subscription must get an unbroken piece of it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import combinations

@@ -1,8 +1,6 @@
 """Clients of the Redis port: registers, counters, loaded scripts, queues and deadlines. Where they can, they
 make the same calls as the clients of the chaos runs (`chaos/redis_requests.py`)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from random import Random

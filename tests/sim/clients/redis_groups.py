@@ -1,7 +1,5 @@
 """Clients of one consumer group, which share a history."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from chaos.checkers import consumer_groups

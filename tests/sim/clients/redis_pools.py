@@ -1,7 +1,5 @@
 """A client whose connections send at the same moment, so that their commands share a pipeline."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from typing import Any

@@ -10,8 +10,6 @@ Every state of the bank has these properties, so every default scan must show th
 A watch from the scan's position must then go on from exactly that state. Stale scans only have to succeed.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A client that increments a counter, and checks the age of stale reads against the increments."""
 
-from __future__ import annotations
-
 from random import Random
 
 from chaos.history import History, Outcome

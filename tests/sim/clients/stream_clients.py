@@ -1,7 +1,5 @@
 """A change reader in the simulator, and the copy that its items make."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

@@ -4,8 +4,6 @@ A batch that is repeated after a split meets other shards than its first copy di
 of a scan.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from chaos.history import History, Outcome

@@ -4,8 +4,6 @@ No transfer changes the sum of all accounts, so every snapshot must show that su
 the same keys run concurrently and meet the transactions' locks.
 """
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

@@ -5,8 +5,6 @@ that a watcher received, it must get every matching change once and in order, ex
 reported as compacted.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Random timing seldom hits the instant between a vote and its first use, or betwe
 membership change. The faults that follow are drawn at random, so no trap is tailored to a particular bug.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 

@@ -6,8 +6,6 @@ in another seed. Bit rot and membership changes exclude each other, because rot 
 loses data in any system.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Faults of one machine or link that do not end by themselves. `runs/sick.py` runs one in each seed."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from random import Random

@@ -5,8 +5,6 @@ runs end with a lasting fault: a node that cannot receive ("deaf") or send ("mut
 a hung disk, or a stopped process (pitfalls 21, 22).
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import TYPE_CHECKING
 

@@ -12,8 +12,6 @@ If the copy stops, an operator brings the newest disk back, or vouches for the c
 operator also has the replicas rebuilt that the copy lacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator
 from random import Random
 from typing import TYPE_CHECKING

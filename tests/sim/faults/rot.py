@@ -1,7 +1,5 @@
 """Chooses a synced byte of a log, where a flipped bit is bit rot and not a torn write."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvstore.files import join

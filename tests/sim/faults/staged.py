@@ -7,8 +7,6 @@ to a particular bug. The probers (`probers.py`) then query the affected shard.
 that uses its lease, or random pairs of nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any

@@ -1,8 +1,6 @@
 """What a busy machine does to the order of events: late passes, late results of threads, and bursts of
 administrative calls. Each has its own random numbers, so a run without them is not changed by them."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

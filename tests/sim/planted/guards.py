@@ -1,7 +1,5 @@
 """Patches that remove a safety guard. Several tests use each to show that they would notice the bug."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The registry of planted bugs; see `mutations.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import NamedTuple

@@ -5,8 +5,6 @@ changes what a seed does, so a replay goes on with the following seeds if the re
 writes down the seeds that found the bugs. Exit 1 if a bug is not found.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

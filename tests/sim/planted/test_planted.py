@@ -1,7 +1,5 @@
 """The simulator finds every planted bug, and only the verdict of a check counts as a find."""
 
-from __future__ import annotations
-
 import inspect
 from contextlib import nullcontext
 from functools import partial

@@ -14,8 +14,6 @@ A node that stops or quarantines a replica on purpose is no accident. The checks
 a shard that stays without a leader, or a quarantine on a disk that was never damaged.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import pkgutil

@@ -1,7 +1,5 @@
 """What a random run consists of, where it is not left to the seed."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -7,8 +7,6 @@ gets no snapshot, and otherwise at most one for each shard. Its lag costs no nod
 throughout, and get the verdict of any other seed (`scenario.py`).
 """
 
-from __future__ import annotations
-
 import math
 from random import Random
 from typing import Any

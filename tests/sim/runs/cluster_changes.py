@@ -7,8 +7,6 @@ a backup's pins last 2 s. Further clients increment counters of many shards in b
 small pages.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from kvstore.base.http.messages import Response

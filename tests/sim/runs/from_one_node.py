@@ -4,8 +4,6 @@ cut. All kinds of clients run meanwhile, and the verdict is that of any other se
     python -m tests.sim --from-one-node --seeds 1-20
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -7,8 +7,6 @@ An operator only repeats each command until it is accepted; the cluster must do 
 the kills pause, and the cluster must come to rest (`at_rest.py`).
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import logging

@@ -1,8 +1,6 @@
 """In some runs a node joins during the faults, which may kill it or the member that it contacts. Afterwards
 it stays or is removed, or another node is drained. Each command is retried until it is accepted."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvstore.base.http.messages import Response

@@ -6,8 +6,6 @@ Shards have three or five replicas, and some move or split meanwhile. The verdic
 `--cores` rolls back machines with several nodes.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -4,8 +4,6 @@ nodes are upgraded one by one and sometimes rolled back, and finally the cluster
 `ReleaseWatch` checks that a node of the old release receives nothing that it could not read.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

@@ -13,8 +13,6 @@ The load varies:
 - Seeds that are multiples of 3 apply entries in tiny slices, with waits between them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from random import Random

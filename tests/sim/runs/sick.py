@@ -9,8 +9,6 @@ checkup are older than the fault. Healthy nodes must be ready, and the bytes sen
 runs, because it pauses transactions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import count
 from random import Random

@@ -3,8 +3,6 @@
 A recovery uses the best copy on any survivor, and deletes no replica.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.__main__ import run_seed

@@ -1,7 +1,5 @@
 """A run is judged only when its snapshots have had time to arrive, and its watches to read them."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

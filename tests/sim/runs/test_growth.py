@@ -1,8 +1,6 @@
 """From three nodes to five and seven, and to three others; `python -m tests.sim.runs.growth` runs more
 seeds."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.runs.growth import run_seed

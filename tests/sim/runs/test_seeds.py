@@ -3,8 +3,6 @@
 A failure prints the command that replays it. Add its seed to `CORPUS`, with a description of the bug.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

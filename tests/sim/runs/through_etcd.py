@@ -4,8 +4,6 @@ verdict is that of any other seed (`scenario.py`), and of the checker of watches
     python -m tests.sim --etcd --seeds 1-20
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from chaos.etcd_requests import STORED_PREFIX

@@ -6,8 +6,6 @@ verdict is that of any other seed (`scenario.py`), and of the checks of queues, 
 Lua scripts run in the real sandbox but in virtual time, and their interpreter sometimes hangs or dies.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Waits that may include the fetch of snapshots. Some seeds draw a rate limit at which one takes minutes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from kvstore.node.snapshots.receiver import SnapshotReceiver

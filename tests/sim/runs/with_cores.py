@@ -10,8 +10,6 @@ The nodes of a machine share a disk (`world/shared_disk.py`), and `world/supervi
 supervisor. Shared ports are not simulated.
 """
 
-from __future__ import annotations
-
 import re
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Accounts in a scripted cluster, each in its own shard. Transfers must not change their sum."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A scripted cluster whose change stream is followed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A standby that has its first cut, and the rows and calls of its ports."""
 
-from __future__ import annotations
-
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.redis.engine import layout

@@ -1,7 +1,5 @@
 """A scripted cluster whose machines have several cores."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A node that comes back with a damaged log."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvstore.types import NodeId

@@ -1,7 +1,5 @@
 """Makes a node read one shard later than the others, so that transactions can come in between."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """A simulated cluster in which a replica moves: the fixture of the move tests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A simulated cluster that loses a replica and rebuilds it: the fixture of the rebuild tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Steps of the scripted tests of a lost majority."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Connections to the Redis ports of a `RedisScript`, which a story drives one command at a time."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A scripted cluster whose nodes take Redis commands, without the port in front of the service."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any

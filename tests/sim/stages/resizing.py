@@ -1,7 +1,5 @@
 """A staged cluster whose balancer changes the number of shards."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """A scripted cluster on RocksDB, in whose real table files bits flip."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path

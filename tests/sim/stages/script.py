@@ -5,8 +5,6 @@ Everything but the network, the disks and the clocks is production code. `ask` s
 world until the answer arrives; `send` returns at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import count
 from random import Random

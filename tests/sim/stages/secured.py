@@ -1,7 +1,5 @@
 """A staged cluster with authentication on."""
 
-from __future__ import annotations
-
 import json
 
 from kvstore.rules.access import tokens

@@ -1,7 +1,5 @@
 """Brings a scripted cluster to a chosen step of the split of shard 0, and holds it there."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch

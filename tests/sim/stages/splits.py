@@ -1,7 +1,5 @@
 """Changes the number of shards or replicas of a simulated cluster, and tells when the splits have ended."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """A standby cluster in the simulator, fed by hand or by a mirror of a second simulated cluster."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from random import Random

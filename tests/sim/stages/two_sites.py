@@ -1,7 +1,5 @@
 """A source, its standby and their mirror, for `Switchover` to run against."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

@@ -1,7 +1,5 @@
 """The client's end of a watch in a staged test."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

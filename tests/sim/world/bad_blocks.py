@@ -3,8 +3,6 @@
 A flaw is a mark in a stored value, so flushes, checkpoints and snapshots carry it as they would a real one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A limited bandwidth. The connections that have something to send get equal shares, as under TCP."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 

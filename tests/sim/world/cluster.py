@@ -4,8 +4,6 @@ Faked: `Runtime` (time, rng, threads), `Transport` (network), `Files` (disk). Re
 router, replica host, Raft, log, store with the memory engine, first boot, snapshots.
 """
 
-from __future__ import annotations
-
 import math
 from base64 import b64decode
 from collections import Counter

@@ -1,7 +1,5 @@
 """Images of a machine's disk, as a volume snapshot or `cp` makes them."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from kvstore.node.boot import refusal

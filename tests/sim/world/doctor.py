@@ -1,7 +1,5 @@
 """`kvctl doctor` for a simulated cluster. Of the metrics it sees only those about peers."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Stands in for the Lua process of a node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.base.runtime.promises import Promise

@@ -1,7 +1,5 @@
 """Gives the nodes of a run tiny caches and budgets for their logs, so that they read entries from disk."""
 
-from __future__ import annotations
-
 from random import Random
 
 from msgspec.structs import replace

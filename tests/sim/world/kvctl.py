@@ -1,8 +1,6 @@
 """The real `kvctl` on virtual time, for the commands that copy a cluster, and the real blocking client. Their
 connections, threads, clocks and random numbers are replaced. Their files are real."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 import os

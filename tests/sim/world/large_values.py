@@ -1,7 +1,5 @@
 """Makes the small values of simulated clients count as large, so that they get records of their own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from random import Random

@@ -7,8 +7,6 @@ Connections share a limited bandwidth equally, and queue. One that is silent, or
 large for its link, delivers nothing until it is dialled again.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from random import Random

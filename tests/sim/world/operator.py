@@ -1,7 +1,5 @@
 """An operator that adds and removes nodes. It only repeats each command until it is accepted."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvstore.base.http.messages import Response

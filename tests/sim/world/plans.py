@@ -1,7 +1,5 @@
 """Drives the plans of the real Python client on virtual time, in the threads of `threads.py`."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import partial
 from random import Random

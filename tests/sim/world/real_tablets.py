@@ -11,8 +11,6 @@ result. An interrupted flush happens completely or not at all (`SimFiles.step` d
 Not simulated here: rot, full disks, torn writes and lost unsynced writes of the tablets themselves.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A connection to the Redis port of a simulated node."""
 
-from __future__ import annotations
-
 import io
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The shape of a cluster: its nodes with their zones, hosts and weights, and the way in for its clients."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import NamedTuple
 

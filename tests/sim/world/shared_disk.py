@@ -1,7 +1,5 @@
 """One disk under several processes, each with its own open files, locks and injected faults."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Makes nodes apply entries and serve their callers in tiny slices, and lets time pass between them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random

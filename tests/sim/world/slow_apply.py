@@ -1,7 +1,5 @@
 """Makes a node apply slowly, while its log and its links are as quick as ever."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from unittest.mock import patch
 

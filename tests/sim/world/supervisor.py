@@ -4,8 +4,6 @@ Each extra node has an entry in `SimCluster.machines`, with the disk and the clo
 cut at any of them ends them all, until `start` is called.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The simulated links behave like TCP connections."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tablets on RocksDB in the simulator lose at a crash what RocksDB would lose."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

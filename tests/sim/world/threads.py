@@ -1,8 +1,6 @@
 """Blocking code on virtual time. Each thread is a greenlet that an event of the world resumes, so only one
 runs at a time, and a seed replays. The classes stand in for those of the standard library."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Self

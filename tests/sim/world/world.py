@@ -4,8 +4,6 @@ This module knows nothing about nodes. A `SimRuntime` belongs to one process: wh
 of its scheduled callbacks run. The code that runs for every event avoids `max`, which is slow.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from binascii import crc32

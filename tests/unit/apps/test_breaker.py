@@ -1,7 +1,5 @@
 """When the cluster is considered unreachable, on a clock that the test controls."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.apps.breaker import ELECTION_S, OUTAGE_FAILURES, SILENCE_S, CircuitBreaker

@@ -1,7 +1,5 @@
 """The strategies of `limits` on our storage, compared with the same strategies on its in-memory storage."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

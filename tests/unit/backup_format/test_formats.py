@@ -1,7 +1,5 @@
 """Backup files, in which every changed or missing byte is detected, and the pacing of a backup."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

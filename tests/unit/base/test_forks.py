@@ -3,8 +3,6 @@
 Each scenario runs in its own process, away from the threads of the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

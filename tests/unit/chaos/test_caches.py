@@ -1,7 +1,5 @@
 """The cache checker detects violations, and accepts correct histories."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

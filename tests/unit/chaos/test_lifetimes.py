@@ -1,7 +1,5 @@
 """The checker of TTLs and leases detects each kind of violation, and accepts correct histories."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

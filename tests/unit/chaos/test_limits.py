@@ -1,7 +1,5 @@
 """The rate limit checker detects violations, and accepts correct histories."""
 
-from __future__ import annotations
-
 import pytest
 
 from chaos.checkers.limits import check_limits, check_share, result_of

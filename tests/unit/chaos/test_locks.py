@@ -1,7 +1,5 @@
 """The lock checker detects violations, and accepts correct histories."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The watch checker detects lost, repeated, reordered and altered events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

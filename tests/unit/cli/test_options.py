@@ -1,7 +1,5 @@
 """No option or argument is silently dropped or misread."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The blocking and the asyncio client against servers on real sockets, with the same tests for both."""
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import json

@@ -1,7 +1,5 @@
 """Coalescing of concurrent single calls: both clients on real sockets, then groups and queues alone."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

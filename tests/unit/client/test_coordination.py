@@ -1,7 +1,5 @@
 """Leases, locks and elections: the plans that acquire and renew them, and how long they are safely held."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Generator
 from typing import Any

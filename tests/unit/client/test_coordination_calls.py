@@ -2,8 +2,6 @@
 
 # ruff: noqa: PT012 - what the end of a block raises is what many of these are about.
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

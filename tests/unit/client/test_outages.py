@@ -1,8 +1,6 @@
 """Calls to healthy shards are not slowed down by calls to failed shards. Virtual time makes the times
 exact."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

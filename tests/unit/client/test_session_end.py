@@ -1,7 +1,5 @@
 """The request with which a closing client ends its session."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """A release does not wait for a renewal that a silent node holds."""
 
-from __future__ import annotations
-
 import socket
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """A method that is written once as steps behaves like a plain one, and like an `async def`."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 

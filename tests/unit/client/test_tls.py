@@ -1,7 +1,5 @@
 """Clients with TLS: which certificates they trust, which nodes they use, and no fallback to plain text."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import subprocess

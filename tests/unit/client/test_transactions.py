@@ -1,7 +1,5 @@
 """Transactions: their requests, their results, and the compares of an optimistic transaction."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

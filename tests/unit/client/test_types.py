@@ -1,7 +1,5 @@
 """The types that type checkers infer in programs that use the clients."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The plan of a watch: where it resumes, when it gives up, and that no event is lost or repeated."""
 
-from __future__ import annotations
-
 import json
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Every operation of an extension checks grants and sizes itself. No port takes part here."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`kvgateway --check` refuses configurations that cannot start, or that would not work as written."""
 
-from __future__ import annotations
-
 import json
 import re
 

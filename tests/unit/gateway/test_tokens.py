@@ -1,7 +1,5 @@
 """Gateway tokens in the store: their records, and the requests that they authorize."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import asynccontextmanager

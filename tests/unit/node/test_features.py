@@ -1,7 +1,5 @@
 """Every message and record has a feature level, and a node uses none above the cluster's level."""
 
-from __future__ import annotations
-
 import textwrap
 from pathlib import Path
 from typing import get_args

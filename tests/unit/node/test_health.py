@@ -1,7 +1,5 @@
 """When a node reports that it is not ready, that it needs a restart, or only a warning."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A complete node without sockets: start and stop, first boot, and orders from other nodes."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -1,7 +1,5 @@
 """Each route, method and command that changes something declares an audit line, or has a reason here."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,8 +1,6 @@
 """No spelling of a path gets a request around its policy or route, and patterns that cannot match are
 rejected."""
 
-from __future__ import annotations
-
 import re
 import tracemalloc
 from random import Random

@@ -1,7 +1,5 @@
 """A node beyond loopback starts only with TLS and authentication, or with the opt-out."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

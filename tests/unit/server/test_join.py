@@ -1,7 +1,5 @@
 """`kvstored --join` as a process: it discovers the missing settings, and resumes after a restart."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

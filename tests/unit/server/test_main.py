@@ -1,7 +1,5 @@
 """The command line of a node: mistakes are reported before anything is started."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`kvstored --probe`, as health checks of containers run it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

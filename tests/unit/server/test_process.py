@@ -1,7 +1,5 @@
 """A node as a real process: it serves, stops cleanly, and reports why it cannot start."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The metrics that a scrape returns after a node has served requests."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 from typing import Any

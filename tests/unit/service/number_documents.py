@@ -1,7 +1,5 @@
 """A kind of document that holds a number."""
 
-from __future__ import annotations
-
 from kvstore.service.documents.kind import DocumentKind
 
 PREFIX = b"_limits/"

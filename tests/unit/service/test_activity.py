@@ -1,7 +1,5 @@
 """The sampling of hot keys and slow requests, and who may see them."""
 
-from __future__ import annotations
-
 import json
 from unittest.mock import patch
 

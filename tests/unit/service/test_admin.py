@@ -1,7 +1,5 @@
 """The cluster as a node sees it, and the transfer of leadership, on simulated nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from functools import partial
 from types import SimpleNamespace

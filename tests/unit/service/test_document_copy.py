@@ -1,8 +1,6 @@
 """Copies of documents, over real replicas: used only when complete, kept up to date, and never rolled
 back."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Documents, and a node's copy of them, across splits."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.base.runtime.promises import spawn

@@ -1,7 +1,5 @@
 """Every operation of the service checks grants, sizes and reserved keys itself. No port takes part here."""
 
-from __future__ import annotations
-
 import inspect
 import pkgutil
 import re

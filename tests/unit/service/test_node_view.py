@@ -1,7 +1,5 @@
 """What operators and clients see of a simulated cluster while its shards split."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`/v1/overview`: the load between two samples, and what many callers cost."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.node.telemetry.metrics import NodeMetrics

@@ -1,7 +1,5 @@
 """The counts of the checks that rate limits have rejected, and who may see them."""
 
-from __future__ import annotations
-
 import json
 
 from kvstore.node.telemetry.rejections import SUBJECTS_MAX, Rejections

@@ -1,7 +1,5 @@
 """Every op and query is declared completely, and the tables follow from the declarations."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 import subprocess

@@ -1,7 +1,5 @@
 """The estimate of what an op copies into the history by deleting."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from kvstore.store import commands, deletes

@@ -1,7 +1,5 @@
 """A segment is deleted when no replica needs it. If few of its records are needed, they are copied first."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

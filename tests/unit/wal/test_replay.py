@@ -1,7 +1,5 @@
 """Replaying records in log order, including orders that only damage or copying can produce."""
 
-from __future__ import annotations
-
 from kvstore.types import LogIndex
 from kvstore.wal import batch
 from kvstore.wal.batch import parse, payloads

@@ -1,7 +1,5 @@
 """Appending, reopening and counting, on a healthy disk."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Finds and checks both sides, runs the copy and the comparison, and reports its result."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import closing

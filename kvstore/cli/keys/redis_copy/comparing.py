@@ -1,7 +1,5 @@
 """Compares two databases after a copy, a page of keys at a time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 

@@ -2,8 +2,6 @@
 reads a reply of any size in bounded memory. A thread keeps it from being closed as idle while kvctl waits
 for the other side of the copy, or for the user."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

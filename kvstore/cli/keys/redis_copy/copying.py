@@ -5,8 +5,6 @@ collection is built under a temporary name that expires, and gets its real name 
 again shows that it has not changed.
 """
 
-from __future__ import annotations
-
 import time
 
 from kvstore.cli import output

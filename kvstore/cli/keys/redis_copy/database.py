@@ -1,8 +1,6 @@
 """A connection to a Redis database that moves to another of its servers if one fails. The database is either
 on kvstore's Redis port, or in the Redis that an export writes to."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections import deque

@@ -3,8 +3,6 @@
 An element is a tuple of words: a value, a member, a field with its value, or a score with its member. An
 element of a stream is a whole command without its key."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial

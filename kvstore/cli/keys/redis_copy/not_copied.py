@@ -1,7 +1,5 @@
 """Finds the things in a Redis that are not keys, and so are not copied, and the commands that we lack."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

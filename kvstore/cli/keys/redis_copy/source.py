@@ -1,8 +1,6 @@
 """The Redis that is imported. It is sent only plain reads, because a read-only user may not use MULTI, WATCH
 or scripts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """The URL of a Redis server. It may hold a password, so no message quotes any part of a malformed one."""
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

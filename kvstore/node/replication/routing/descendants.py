@@ -5,8 +5,6 @@ descendants. An id can also be newer than this node's shard map. It then stands 
 whose refusal of the call brings the map up to date.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from kvstore.base.runtime.promises import Promise

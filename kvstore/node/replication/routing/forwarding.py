@@ -5,8 +5,6 @@ and sequence number or an idempotency key, so it cannot be applied twice. The ot
 release, so everything that it sends is validated.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import cache, partial

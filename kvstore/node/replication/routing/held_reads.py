@@ -5,8 +5,6 @@ unbounded memory, so an answer that does not fit on the link is discarded, and i
 is room.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ A write cannot run again, and its reply may have the only copy of a deleted valu
 that a burst of such replies does not make them time out.
 """
 
-from __future__ import annotations
-
 from operator import itemgetter
 
 from sortedcontainers import SortedKeyList

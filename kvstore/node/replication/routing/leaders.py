@@ -5,8 +5,6 @@ and from their reports (`shard_facts.py`). Hints also name a leader that the loc
 because the link between them is broken.
 """
 
-from __future__ import annotations
-
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.types import NodeId, ShardId, Term, node_of

@@ -7,8 +7,6 @@ A session stores each result under the op's *index*. Indexes count the request's
 so an op keeps its index through any number of splits, and a retry finds its result in whichever child has it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import compress
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The age of a stale read: at most how long ago the replica's answer was the current one."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from kvstore.node.replication.replica import Replica

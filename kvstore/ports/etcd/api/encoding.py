@@ -4,8 +4,6 @@ The bytes are those that protobuf would write. A response's header comes first (
 here. Each literal is a field's tag: eight times its number, plus 2 if a length follows.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.store.ops import Packed

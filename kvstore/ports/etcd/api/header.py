@@ -1,7 +1,5 @@
 """The header of every response: the ids of the cluster and of this node, a revision, and the Raft term."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 

@@ -1,8 +1,6 @@
 """Encodes a large answer in pieces, each of which takes little time. The protobuf library would encode it all
 at once, even just to compute its size."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

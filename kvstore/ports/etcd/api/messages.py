@@ -3,8 +3,6 @@
 `pb.PutRequest(key=b"a")` builds a message. Enum fields are plain integers, and may hold any value.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple

@@ -10,8 +10,6 @@ A plain `def` may also return a coroutine, for the requests that need one.
 A stream ends when its handler returns. What a handler raises becomes the call's status (`status.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The methods of etcd that this port lacks, and what to use instead."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.ports.etcd.api.status import UNIMPLEMENTED, Status

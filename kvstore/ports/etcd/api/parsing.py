@@ -4,8 +4,6 @@ An empty message takes two bytes in a request and up to a hundred in memory, and
 all of them before any limit can be checked.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, Final
 

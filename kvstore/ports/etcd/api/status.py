@@ -1,7 +1,5 @@
 """gRPC's status codes, and the status that etcd's clients expect for each of the store's errors."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

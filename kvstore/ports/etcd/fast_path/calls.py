@@ -1,7 +1,5 @@
 """What the fast path knows of a call, and which requests it takes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ A batch of gets is one query, and a batch of writes is one command. Routing a qu
 identity on each replica, costs several times as much as one get or put.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain, groupby

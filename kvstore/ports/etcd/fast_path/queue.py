@@ -1,7 +1,5 @@
 """Decides when waiting calls become a batch: at the end of their turn, unless many others are unanswered."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

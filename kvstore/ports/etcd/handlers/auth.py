@@ -1,7 +1,5 @@
 """Authenticate and AuthStatus."""
 
-from __future__ import annotations
-
 from kvstore.ports.etcd.api.messages import Message, pb
 from kvstore.ports.etcd.api.methods import Handlers
 from kvstore.ports.etcd.call import EtcdCall

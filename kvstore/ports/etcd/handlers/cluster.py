@@ -1,7 +1,5 @@
 """MemberList, Status, Alarm and Defragment."""
 
-from __future__ import annotations
-
 from kvstore.ports.etcd.api.messages import AlarmAction, AlarmType, Message, pb
 from kvstore.ports.etcd.api.methods import VERSION, Handlers
 from kvstore.ports.etcd.api.status import UNIMPLEMENTED, Status

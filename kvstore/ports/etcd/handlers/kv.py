@@ -1,7 +1,5 @@
 """The methods of etcd's KV service: turns their messages into trees of requests, and the responses back."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The methods of etcd's Lease service."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The methods of etcd's Lock and Election services."""
 
-from __future__ import annotations
-
 from kvstore.base.runtime.promises import Promise
 from kvstore.ports.etcd.api.messages import Message, pb
 from kvstore.ports.etcd.api.methods import Handlers

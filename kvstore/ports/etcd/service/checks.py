@@ -1,7 +1,5 @@
 """Validates requests with etcd's own error texts and in etcd's order, since clients compare the texts."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 

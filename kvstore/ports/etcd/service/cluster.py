@@ -1,7 +1,5 @@
 """The cluster as etcd's clients see it: its members, the state of their shard, and alarms."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from kvstore.node.features import NODE_PREFIX

@@ -1,7 +1,5 @@
 """Tells streams that the shard of etcd's key space has no leader, so that their clients try another node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ As over HTTP, every user may grant leases, and `lease_grants.py` says who may us
 may list them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """etcd's clients exchange a name and a password for a token. Here the password is itself the token."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from kvstore.errors import AccessRefused, InvalidArgument, Unauthenticated

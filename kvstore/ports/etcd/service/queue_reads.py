@@ -4,8 +4,6 @@ A queue is ordered by create revision, but its keys are stored by name. So a wai
 its predecessor. A node runs one read of a queue at a time, and the waiters that ask meanwhile share the next.
 Otherwise n waiters that arrive or leave together would read n² keys."""
 
-from __future__ import annotations
-
 from kvstore.base.runtime.promises import Promise, then
 from kvstore.ports.etcd.service.ranges import Found, Ranges
 from kvstore.ports.etcd.service.reading import LargeReads, Reading

@@ -4,8 +4,6 @@ Each contender has the key `NAME/LEASE`, with the lease's id in hex, attached to
 lowest create revision holds the lock or leads the election. Go's client builds the same queue by itself, so
 its users and those of this service exclude each other."""
 
-from __future__ import annotations
-
 import contextlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ Between two pages a cursor holds no rows and no place in the line of large reads
 client for any time. It pins no history: if its revision is compacted meanwhile, the next page fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

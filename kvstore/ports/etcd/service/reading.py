@@ -6,8 +6,6 @@ page. If it then has to wait, it drops that page and later begins again, so that
 While memory is short, only the oldest of the running reads goes on. It waits for none of the others.
 """
 
-from __future__ import annotations
-
 from typing import Final, Protocol
 
 from kvstore.base.runtime.promises import Promise, sleep

@@ -4,8 +4,6 @@ A renewal is still answered only when it is committed. It is sent without delay 
 from a single caller that waits for each answer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

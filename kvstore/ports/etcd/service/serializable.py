@@ -7,8 +7,6 @@ the leader is silent shortly before its deadline. A short read ends before a hea
 also counts as silent if it has not been heard since the read began.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.base.runtime.protocols import Runtime, Timer

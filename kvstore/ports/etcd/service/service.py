@@ -1,7 +1,5 @@
 """Groups the operations on etcd's key space by subject."""
 
-from __future__ import annotations
-
 from kvstore.ports.etcd.service.cluster import Cluster
 from kvstore.ports.etcd.service.imports import Imports
 from kvstore.ports.etcd.service.keys import Keys

@@ -4,8 +4,6 @@ Each caller writes a Txn that sorts the keys of all earlier ones, and every late
 that work. So only a few Txns that sort the same range run at once, and other writes pass the rest.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -1,8 +1,6 @@
 """Restores etcd's keys to an earlier state, for `kvctl backup restore --etcd`. This works without the etcd
 port."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.backup_format.undo import EtcdChange, Outcome

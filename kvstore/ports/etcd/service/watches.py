@@ -4,8 +4,6 @@ Clients resume after the revision of the latest event or progress notice. So a n
 to which everything has been sent, and beyond which nothing has.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable
 from typing import Final, NamedTuple, Protocol

@@ -4,8 +4,6 @@ Every frame costs credit, which comes back with time and with answers. A client 
 out. One that floods the node with frames of any kind soon does.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.ports.etcd.transport.frames import ENHANCE_YOUR_CALM, Violation

@@ -1,7 +1,5 @@
 """Cuts the input of one HTTP/2 connection into well-formed frames, a bounded number in each turn."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.ports.etcd.transport.frame_meter import FrameMeter

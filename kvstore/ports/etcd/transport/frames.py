@@ -1,7 +1,5 @@
 """HTTP/2's frames (RFC 9113): their numbers, and the rules that each must obey in any state of its stream."""
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 

@@ -4,8 +4,6 @@ The package `hpack` supplies the encoder, the Huffman code and the static table.
 because that of `hpack` takes longer than reading a key does.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

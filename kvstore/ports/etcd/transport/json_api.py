@@ -4,8 +4,6 @@ The body of a streaming method holds all its requests, one object after the othe
 with `{"result": ...}` and a newline. A large answer of any other method is sent in chunks too.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from typing import Final

@@ -5,8 +5,6 @@ Input may have all that protobuf's JSON mapping allows: names in camelCase, whol
 quoted or not, and base64 of either alphabet, padded or not. As in etcd, unknown fields are skipped.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """Serves the routes of `JsonApi` over HTTP/2, since a proxy sends all requests by the same protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from multidict import CIMultiDict, CIMultiDictProxy

@@ -1,7 +1,5 @@
 """Parses the metadata that a client sends with a call, by gRPC or JSON: a token and a timeout."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

@@ -1,8 +1,6 @@
 """The unsent bytes of one stream. They stay in the pieces in which they came, so that a large answer is never
 copied as a whole."""
 
-from __future__ import annotations
-
 from collections import deque
 
 

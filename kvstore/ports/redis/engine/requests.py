@@ -4,8 +4,6 @@ The result does not depend on how the bytes are cut into pieces. Memory is used 
 arrived, never for a length that was announced.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ Its standard output is a socket to the node. Its standard input is a pipe to whi
 which the system closes when the node ends.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import socket

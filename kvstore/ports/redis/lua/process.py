@@ -1,7 +1,5 @@
 """Starts a Lua interpreter in a child process, and talks to it from the node's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

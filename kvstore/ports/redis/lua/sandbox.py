@@ -1,7 +1,5 @@
 """A Lua interpreter whose only way out is `redis.call`. It limits a script's memory, but not its time."""
 
-from __future__ import annotations
-
 import re
 from hashlib import sha1
 from importlib.resources import files

@@ -1,7 +1,5 @@
 """The audit lines of the commands that have the flag `audited`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The commands that set up or describe a connection: HELLO, AUTH, SELECT, PING, CLIENT and the like."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The handlers of local commands, which need no database. `engine/commands/connection.py` declares them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 

@@ -5,8 +5,6 @@ Further subscriptions must begin meanwhile: Celery subscribes to a task's result
 confirmation, and would wait for ever for a result that was published in between.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

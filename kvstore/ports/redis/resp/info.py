@@ -2,8 +2,6 @@
 
 `Keyspace`, and the role under `Replication`, describe the cluster. All other figures describe this node."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable

@@ -1,8 +1,6 @@
 """Sends Redis' clients away from a cluster that a switchover has replaced. They look for another server after
 a closed connection, but not after an error."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from kvstore.ports.redis.engine.database import READ_ONLY

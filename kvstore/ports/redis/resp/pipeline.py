@@ -1,7 +1,5 @@
 """Gathers a connection's commands into pipelines, and keeps its replies in the order of its commands."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

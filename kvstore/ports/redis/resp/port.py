@@ -1,7 +1,5 @@
 """The state and metrics that all Redis connections of a node share."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Reports commands that exceed a limit. Libraries tend to repeat such a command for ever, and say nothing."""
 
-from __future__ import annotations
-
 import logging
 import math
 from dataclasses import dataclass

@@ -1,8 +1,6 @@
 """The command SENTINEL and its announcements. This node answers without asking other nodes, and
 `service/master.py` chooses the master."""
 
-from __future__ import annotations
-
 import logging
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final

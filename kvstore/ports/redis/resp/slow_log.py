@@ -1,7 +1,5 @@
 """The commands SLOWLOG and LATENCY. Each node keeps its own slow log, in memory."""
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple

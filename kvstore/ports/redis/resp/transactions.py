@@ -1,7 +1,5 @@
 """MULTI, EXEC, DISCARD, WATCH and UNWATCH. The connection buffers a transaction until EXEC."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 

@@ -1,8 +1,6 @@
 """WAIT and WAITAOF. A replica syncs a write to disk before it acknowledges it, so both commands count the
 same replicas."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

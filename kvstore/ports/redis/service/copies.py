@@ -1,7 +1,5 @@
 """Counts the replicas that have a client's writes on their disks, for WAIT and WAITAOF."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Encodes the errors of the service and of the store as Redis error replies."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore import phrases

@@ -6,8 +6,6 @@ copies agree. A change that fails halfway returns an error; `read` then reports 
 share.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ These calls are certain, not guessed, so nothing has to be undone. Lua then runs
 and takes their replies from the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from functools import partial
 from typing import Final

@@ -4,8 +4,6 @@ Each write of that record holds the messages of one batch of commands, in the or
 subscriber's node watches the record, so it gets a message after the writes that came before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -4,8 +4,6 @@ A request that writes is queued at the shard's leader. One that only reads runs 
 if it has one, and otherwise at the leader.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -4,8 +4,6 @@ Each shard has its own, so a script that loops delays no other shard. An interpr
 script, and ends when a script is killed or none has come for a while.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

@@ -10,8 +10,6 @@ then, the tail rereads them, and the other subscriptions skip the messages that 
 `start_of` checks the permission to subscribe. The port ends a subscription whose user loses it later.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Nodes exchange them and shards store `Ran` on disk, so their encoding must not c
 (docs/internals/wire.md).
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Bugs by which a node without a replica answers otherwise than the others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

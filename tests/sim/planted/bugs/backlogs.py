@@ -1,7 +1,5 @@
 """Bugs that let a backlog of committed entries stop a shard, or end a lease."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

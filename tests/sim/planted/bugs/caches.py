@@ -1,7 +1,5 @@
 """Bugs in caches that the nodes serve."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch

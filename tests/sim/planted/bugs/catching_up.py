@@ -1,7 +1,5 @@
 """Bugs in how a node that is behind is brought up to date, and in what it is trusted with meanwhile."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

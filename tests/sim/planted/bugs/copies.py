@@ -1,7 +1,5 @@
 """Planted bugs by which a copy differs from its source."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Bugs in finding and repairing damaged tablets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Bugs in counting the time for which a cluster was stopped."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch

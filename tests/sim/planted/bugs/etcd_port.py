@@ -1,7 +1,5 @@
 """Bugs of the etcd port that the checkers must find in the histories of `through_etcd.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

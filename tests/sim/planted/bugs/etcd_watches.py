@@ -1,7 +1,5 @@
 """Bugs in etcd's watches and leases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Planted bugs in the writes and reads of the etcd port."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

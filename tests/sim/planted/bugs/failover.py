@@ -1,7 +1,5 @@
 """Bugs in the promises that let followers replace a leader whose link is down."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

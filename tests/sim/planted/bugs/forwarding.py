@@ -1,7 +1,5 @@
 """Bugs in serving the clients of a node without a replica."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Bugs that end the holds of the living, or keep those of the dead."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Bugs in reading the log from disk, and in keeping it for the members that need it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Bugs in feature levels, which let two releases run in one cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Bugs in noticing broken links and in going around them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

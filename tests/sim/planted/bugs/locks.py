@@ -1,7 +1,5 @@
 """Bugs in the queues of locks and semaphores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch

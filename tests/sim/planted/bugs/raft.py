@@ -1,7 +1,5 @@
 """Bugs in consensus: reads, leases, votes, promises, members."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch

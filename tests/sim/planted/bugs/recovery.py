@@ -1,7 +1,5 @@
 """Planted bugs in the recovery from a lost majority. The seeds of `bad_day/` find them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch

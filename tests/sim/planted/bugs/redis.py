@@ -1,8 +1,6 @@
 """Planted bugs in the Redis port. They are hunted in the histories of `through_redis.py`, or by a staged test
 of `test_through_redis.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

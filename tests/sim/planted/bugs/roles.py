@@ -1,7 +1,5 @@
 """A bug in the moment between a Raft core's change of role and the host's next pass."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Bugs in keeping older copies of a disk out of Raft."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from unittest.mock import patch

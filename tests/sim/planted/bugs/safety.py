@@ -1,7 +1,5 @@
 """Bugs in which one mechanism relies on a replica that another could have warned it of."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import cache
 from unittest.mock import patch

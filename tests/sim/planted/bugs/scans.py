@@ -1,7 +1,5 @@
 """Bugs that make a scan split a transaction, or a watch after it repeat a change."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch

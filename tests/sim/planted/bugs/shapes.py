@@ -1,7 +1,5 @@
 """Bugs that show only in the drawn shapes of a cluster, or behind one address."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

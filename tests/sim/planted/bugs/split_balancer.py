@@ -1,7 +1,5 @@
 """Bugs in the balancer's steps of a split, and in lowering the replication."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch

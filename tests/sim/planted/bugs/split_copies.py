@@ -1,7 +1,5 @@
 """Bugs in the copy that a shard's replica makes of itself before a split."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Bugs in the store's part of a split: in the seal, and in what each child inherits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch

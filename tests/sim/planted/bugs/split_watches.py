@@ -1,7 +1,5 @@
 """Bugs that make a watch miss or repeat changes, or start over, when a shard splits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Planted bugs in the way that writes and caches cross a split."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 from unittest.mock import patch

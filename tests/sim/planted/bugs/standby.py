@@ -1,7 +1,5 @@
 """Planted bugs in the feeding and the promotion of a standby."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Bugs in the scoring of nodes, and in the balancer's choice of targets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Bugs in the log, tablets, snapshots, sessions and the state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Bugs of the change stream."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The joins, moves and splits before the loss. Each is only begun: the next follows at a random moment."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The operator's procedures, as docs/operations/repair.md describes them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any

@@ -8,8 +8,6 @@ The log, the tablets and the snapshots of a node count against one capacity. The
 - Frequent backups hold no history for good, and block no split.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import count
 from typing import TYPE_CHECKING

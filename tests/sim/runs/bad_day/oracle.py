@@ -4,8 +4,6 @@ Putting aside is enough only for a replica that the recovery could not use: one 
 that was down and unknown to all others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from typing import NamedTuple

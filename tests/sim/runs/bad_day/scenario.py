@@ -14,8 +14,6 @@ crash during the recovery. Besides the oracle, this must hold:
 - No replica is quarantined without damage. Every shard takes a write, and the cluster comes to rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from random import Random

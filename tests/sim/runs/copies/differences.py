@@ -1,7 +1,5 @@
 """Compares a copy with its source. `MAY_DIFFER` is the list of `docs/reference/copies.md`, row by row."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple

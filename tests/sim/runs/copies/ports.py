@@ -1,7 +1,5 @@
 """A blocking client of all three ports of a simulated cluster, for the threads of `world/threads.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

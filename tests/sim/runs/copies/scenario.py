@@ -8,8 +8,6 @@ An `Aim` names as its clients any of `backup`, `archive` and `standby`, and acti
 No write races with a cut that is compared. `stories/backup/` checks that such cuts split no transaction.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import ExitStack

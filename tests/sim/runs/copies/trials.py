@@ -1,7 +1,5 @@
 """Tries out on a copy what no view of it shows. Each function raises `Failed`."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 
 from tests.sim.runs.copies.ports import Failed, Ports

@@ -1,8 +1,6 @@
 """All that clients can see of a cluster, read through its three ports. Answers are kept whole, so a new field
 is compared without a change here."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ It is kvctl's network. Around the one request that takes a cut, it pauses the wo
 twice. If both readings agree, they are the cut. The workload goes on between all other requests, and also
 during the cuts that are not witnessed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

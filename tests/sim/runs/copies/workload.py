@@ -1,8 +1,6 @@
 """The workload, made from the store's table of ops. For each op there is an action that makes the cluster
 apply it, or a reason why no client can. `test_copies.py` fails for an op that has neither."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from random import Random

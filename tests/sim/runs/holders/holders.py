@@ -1,7 +1,5 @@
 """The roles of single holders."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Each kind of hold, as its holder and its rivals use it. The constructors acquire it, and all calls wait."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """What the roles of `holders.py` and `waiters.py` work with."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random

@@ -9,8 +9,6 @@ outages (`uptime.py`). Some seeds have only one role, so that their shards are i
 An `Aim` names troubles as its faults, and roles as its clients.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from itertools import count

@@ -1,7 +1,5 @@
 """The store's own troubles, one after the other. Clients reach every node that runs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from random import Random

@@ -5,8 +5,6 @@ writes may have to wait: for a disk, a transfer or a split. The store must make 
 and may make up for the time that is doubtful. So the time that counts against a hold lies between two bounds.
 """
 
-from __future__ import annotations
-
 from itertools import groupby
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The roles of whole queues: of a lock, a semaphore or an election."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

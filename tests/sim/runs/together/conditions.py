@@ -1,7 +1,5 @@
 """Conditions that last: for much of a run, or until its end."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, suppress
 from unittest.mock import patch
 

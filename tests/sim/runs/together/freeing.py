@@ -1,7 +1,5 @@
 """An administrator frees a lock, also under stale fences, while others take it, renew it and release it."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A caller that takes all watches of a node, and starts more scans than may run at once."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from kvstore.base.http.messages import Request, Response

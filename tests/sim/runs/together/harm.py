@@ -27,8 +27,6 @@ Five things are excused:
   heartbeat could be missed by then, and Raft cannot take the change back.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The parts for `faults/timing.py`."""
 
-from __future__ import annotations
-
 from tests.sim.faults import timing
 from tests.sim.runs.together.part import Part
 

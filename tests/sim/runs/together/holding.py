@@ -1,7 +1,5 @@
 """Holders that never stop trying. They must lose nothing, whatever the other parts do to the store."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

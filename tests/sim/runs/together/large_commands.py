@@ -1,7 +1,5 @@
 """Redis commands that are staged in several entries. No reader, backup or standby may have a part of one."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any
 from unittest.mock import patch

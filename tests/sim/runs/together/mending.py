@@ -1,7 +1,5 @@
 """After the healing, comparisons and `doctor`'s advice must suffice to make the cluster whole."""
 
-from __future__ import annotations
-
 from kvstore.node.features import SUPPORTED
 from kvstore.node.replication.replica import Replica
 from kvstore.node.snapshots.contradictions import SUFFIX

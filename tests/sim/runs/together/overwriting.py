@@ -1,7 +1,5 @@
 """One key is overwritten, on disks that its history would soon fill."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from functools import partial
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """What every entry of `PARTS` in `scenario.py` has."""
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.sim.runs.together.harm import NoHarm

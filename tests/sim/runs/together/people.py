@@ -1,7 +1,5 @@
 """A few clients of each port, and an operator who trusts `can-stop` and `doctor`."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 

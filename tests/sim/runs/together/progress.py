@@ -4,8 +4,6 @@ The load is the seed's clients, and a bulk loader whose commands are staged. To 
 one of the `JOBS` whose parts it has drawn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from unittest.mock import patch

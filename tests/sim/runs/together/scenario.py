@@ -9,8 +9,6 @@ The summary counts the pairs of parts that were seen at work in the same quarter
 those that never were.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import combinations

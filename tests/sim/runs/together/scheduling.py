@@ -1,7 +1,5 @@
 """Three workers keep a schedule of one second. No slot is put twice, and none is in no job."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from chaos.checkers.schedules import check_schedules

@@ -1,7 +1,5 @@
 """The cluster as the parts of a run use it. Calls that wait are for the threads of `world/threads.py`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, nullcontext

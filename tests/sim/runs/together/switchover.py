@@ -1,8 +1,6 @@
 """Switchovers that are cancelled while the other parts run, and the real client, which must follow the one
 that `Mirror` completes at the end."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any

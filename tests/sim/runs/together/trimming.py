@@ -1,7 +1,5 @@
 """Redis collections that are trimmed, renamed and copied while their removed items are being freed."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

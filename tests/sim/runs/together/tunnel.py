@@ -1,7 +1,5 @@
 """The real client behind one address. Its packets to the nodes' own addresses vanish."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from kvstore.client import op

@@ -1,7 +1,5 @@
 """Work in the background. Each part gives the cluster a reason for it, and sees when it happens."""
 
-from __future__ import annotations
-
 from kvstore.cli import exit_codes
 from kvstore.store.kv.ops import EXPIRE, EXPIRE_UNTIL
 from kvstore.types import node_of

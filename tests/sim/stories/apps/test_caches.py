@@ -1,7 +1,5 @@
 """A cache in the memory of the nodes, while its leaders are killed, frozen, cut off and replaced."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

@@ -1,7 +1,5 @@
 """An administrator sees who holds and awaits a lock, and frees it under the fence that was shown."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The client's own plans wait at a node that hangs, is cut off, or only seems to."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import closing

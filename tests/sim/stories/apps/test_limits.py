@@ -1,7 +1,5 @@
 """Rate limits while nodes die: nearly the full limit is admitted, and never more."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from unittest.mock import patch

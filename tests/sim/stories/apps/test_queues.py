@@ -1,7 +1,5 @@
 """Work queues on whole clusters: waiting, retries, callers that leave, full disks, splits and snapshots."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Quotas in whole clusters: refusals on every way of writing, and the slack under load and faults."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Semaphores on whole clusters: at most `permits` holders, first come, first served."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -4,8 +4,6 @@ A backup has each transaction completely or not at all; a store serves no reques
 unauthenticated one afterwards if the backup had authentication on.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """The change stream: each cut is a whole state of the cluster, whatever happens meanwhile."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """What it costs to follow a shard from nodes that have no replica of it, and that no change is missed."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import msgspec

@@ -1,7 +1,5 @@
 """A standby shows whole cuts, refuses writes, and is promoted at its last whole cut."""
 
-from __future__ import annotations
-
 from random import Random
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """A standby that is set back to a snapshot of its disks takes no batch that leaves a gap."""
 
-from __future__ import annotations
-
 from functools import partialmethod
 from unittest.mock import patch
 

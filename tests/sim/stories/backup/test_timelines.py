@@ -1,7 +1,5 @@
 """A reader notices that its cluster was set back to a snapshot of its disks."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """A standby shows what its source showed: leases, versions, whole transactions, access and Redis' keys."""
 
-from __future__ import annotations
-
 from random import Random
 from unittest.mock import patch
 

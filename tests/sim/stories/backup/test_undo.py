@@ -1,7 +1,5 @@
 """An undo in a live cluster, while clients write and a leader fails."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

@@ -1,7 +1,5 @@
 """A main node adds and removes extra nodes, whatever happens to its process and its disk."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from itertools import count

@@ -1,7 +1,5 @@
 """Each node of a machine answers probes and scrapes for all of them."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

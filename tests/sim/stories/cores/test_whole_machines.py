@@ -1,7 +1,5 @@
 """A command that names a main node means its machine, and cores never count as machines."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.types import NodeId, machine_of

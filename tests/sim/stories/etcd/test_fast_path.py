@@ -1,7 +1,5 @@
 """Gets that a follower leaves to its leader, and compares whose key is read afterwards, are linearizable."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

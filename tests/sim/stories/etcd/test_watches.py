@@ -5,8 +5,6 @@ etcd's watches are told at once on every node and miss nothing across a split; a
 revision.
 """
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

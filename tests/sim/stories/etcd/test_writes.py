@@ -1,7 +1,5 @@
 """A write through the etcd port outlives its shard's leader, and is applied once. So do reads."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

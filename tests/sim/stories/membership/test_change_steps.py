@@ -3,8 +3,6 @@
 The steps of single replicas are in `test_moves.py` and `test_rebuild.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import NamedTuple

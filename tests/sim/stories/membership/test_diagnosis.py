@@ -1,7 +1,5 @@
 """What `doctor` and the metrics say about broken links and dead nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.service.diagnosis import checks, links

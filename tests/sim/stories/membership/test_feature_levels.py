@@ -1,7 +1,5 @@
 """Two releases in one cluster: the old one gets nothing that it cannot read."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Nodes that join a running cluster, and joins that must be refused."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 
 import msgspec

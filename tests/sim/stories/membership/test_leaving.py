@@ -1,7 +1,5 @@
 """Removing nodes: when a removal is refused, when it is complete, and that it is final."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,8 +1,6 @@
 """For each safety rule of moves, a schedule that fails if the rule is broken
 (`tests/sim/planted/bugs/moves.py`)."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.node.moves import steps

@@ -1,7 +1,5 @@
 """Replicas move from node to node while the cluster serves, whatever crashes meanwhile."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

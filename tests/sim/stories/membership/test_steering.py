@@ -1,7 +1,5 @@
 """Leaders leave nodes that are slow, far or flapping, and stay in `placement.leader_zones`."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

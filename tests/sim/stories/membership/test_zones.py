@@ -1,7 +1,5 @@
 """A cluster survives the loss of any zone, or says which zone it depends on."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from unittest.mock import patch

@@ -4,8 +4,6 @@ Each schedule passes on the real code, and must fail without its guard: here, or
 names it.
 """
 
-from __future__ import annotations
-
 import errno
 
 import pytest

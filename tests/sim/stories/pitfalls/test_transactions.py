@@ -1,7 +1,5 @@
 """The pitfalls of transactions: schedules on whole clusters, each shown to fail without its guard."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """A consumer group delivers each entry once, and only to a client that is there."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from unittest.mock import patch

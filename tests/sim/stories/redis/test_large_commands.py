@@ -1,7 +1,5 @@
 """A command that is too large for one log entry is staged in several, and takes effect whole and once."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

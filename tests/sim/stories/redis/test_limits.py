@@ -1,7 +1,5 @@
 """A Redis command has limits on its time and its memory, and its work ends with its client."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from unittest.mock import patch

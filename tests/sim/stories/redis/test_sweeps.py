@@ -1,7 +1,5 @@
 """The leader deletes the members of dropped collections and the keys of a flushed database, in slices."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Blocking Redis commands wait at the leader, in order, and lose no element."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from itertools import permutations

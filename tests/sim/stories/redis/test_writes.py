@@ -1,7 +1,5 @@
 """A Redis command happens once, whatever becomes of its leader, its frames and its shard."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import msgspec

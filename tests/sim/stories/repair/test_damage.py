@@ -1,7 +1,5 @@
 """A flipped bit in a tablet is found, is never copied, and is repaired without risking the majority."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

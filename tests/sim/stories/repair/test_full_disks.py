@@ -3,8 +3,6 @@
 One full disk of three refuses no write, and a cluster whose keys are deleted accepts writes again.
 """
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import msgspec

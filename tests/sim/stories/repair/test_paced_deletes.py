@@ -1,7 +1,5 @@
 """Deletes copy their values into the history, and the disk's guard keeps them from using the last byte."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

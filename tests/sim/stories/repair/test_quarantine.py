@@ -1,7 +1,5 @@
 """Pitfall 29: what a damaged replica must not do while it is out of service."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

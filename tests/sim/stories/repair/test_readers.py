@@ -1,7 +1,5 @@
 """Whichever reader meets a bad block first, its node goes on and the replica is rebuilt."""
 
-from __future__ import annotations
-
 import json
 from unittest.mock import patch
 

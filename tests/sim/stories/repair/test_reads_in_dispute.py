@@ -1,7 +1,5 @@
 """While replicas are in dispute, linearizable reads get the leader's answer at every node and port."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """A replica whose log rotted comes back as a new incarnation, whatever crashes meanwhile."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -4,8 +4,6 @@ After the loss of a majority all shards continue from the copies that are left, 
 are resolved; torn transactions are listed.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A node was down while others joined, and the recovery goes through it."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -4,8 +4,6 @@ A replica that a majority contradicts serves nothing and is rebuilt; without a m
 dropped.
 """
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import msgspec

@@ -1,7 +1,5 @@
 """Replicas are compared without an operator: when their hashes differ, and once in a scrub period."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Running replicas compare their state hashes, and a difference is reported."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

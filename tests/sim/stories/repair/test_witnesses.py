@@ -1,7 +1,5 @@
 """A copy counts towards no verdict until it is confirmed, and a dispute loses neither side."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from unittest.mock import AsyncMock, patch
 

@@ -1,7 +1,5 @@
 """Old versions give way before filling disks refuse writes, and only then."""
 
-from __future__ import annotations
-
 import logging
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Time passes while a cluster is stopped: for keys, but not for holds or the identities of retries."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

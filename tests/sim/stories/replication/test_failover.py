@@ -1,7 +1,5 @@
 """A leader whose links go down is replaced as soon as no lease relies on its followers, and no sooner."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

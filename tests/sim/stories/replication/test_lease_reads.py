@@ -1,7 +1,5 @@
 """Lease reads against what other replicas have already shown."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,8 +1,6 @@
 """While a shard or a node is unavailable, calls to the others are as fast as before. The tests use virtual
 time, so they measure blocking between calls and not the speed of this machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """A trace of a simulated cluster, replayed from its lines alone (docs/internals/raft.md#the-trace)."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections import Counter

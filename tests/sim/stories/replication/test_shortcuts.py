@@ -1,7 +1,5 @@
 """Optimizations must not break correctness: each schedule passes, and fails with its planted bug."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.base.runtime.batching import HOLD_S, WRITES_MIN

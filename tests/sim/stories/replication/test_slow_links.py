@@ -1,7 +1,5 @@
 """Nodes that are far apart, or so busy that each message waits: requests take longer, and none fails."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -4,8 +4,6 @@ A change of users and roles takes effect on every connected node within a second
 authorized against the newest copy.
 """
 
-from __future__ import annotations
-
 import json
 from unittest.mock import patch
 

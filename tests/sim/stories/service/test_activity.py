@@ -1,7 +1,5 @@
 """Hot keys and slow requests, from all ports and all nodes."""
 
-from __future__ import annotations
-
 import json
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """The audit lines of all ports and all nodes."""
 
-from __future__ import annotations
-
 import json
 import logging
 

@@ -1,7 +1,5 @@
 """A cluster that is founded with an administrator is never open, and nodes beyond loopback stay closed."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Small requests for large values: every node answers them alike, within the stated bounds."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import count
 from typing import Any

@@ -1,7 +1,5 @@
 """A lease gives its owner no more rights than the owner's grants, on the HTTP API and on the etcd port."""
 
-from __future__ import annotations
-
 import json
 from unittest.mock import patch
 

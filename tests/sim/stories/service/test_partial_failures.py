@@ -1,7 +1,5 @@
 """One of several shards fails a request: the caller gets the error, and the node keeps running."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.errors import Unavailable

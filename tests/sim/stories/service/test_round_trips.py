@@ -1,7 +1,5 @@
 """Holds the table of round trips in docs/operations/production.md, and its advice to keep the defaults."""
 
-from __future__ import annotations
-
 import json
 import re
 from itertools import permutations

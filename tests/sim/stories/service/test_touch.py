@@ -1,7 +1,5 @@
 """Touches and counters with a time to live on whole clusters, and how they meet transactions and leases."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A coordinator dies at each step of a transaction, and the cluster resolves the transaction by itself."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """A scan shows each transaction wholly or not at all, also if transactions come between its reads."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The balancer takes splits and changes of the replication to their end, while nodes come, leave and die."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ A split ends after a power cut at any step; a child is never created twice; a fa
 shard.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from contextlib import suppress

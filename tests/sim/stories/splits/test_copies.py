@@ -1,7 +1,5 @@
 """Writes during the copy reach the children, and a cluster grows from one node under all workloads."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.__main__ import report, run_seed

@@ -3,8 +3,6 @@
 Each test fails with a bug of `tests/sim/planted/bugs/split_halves.py`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """A majority of the nodes is lost for good before, during or after a split."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

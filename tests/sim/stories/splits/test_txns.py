@@ -1,8 +1,6 @@
 """Transactions and leases whose shards split while they run. `tests/sim/planted/bugs/split_txns.py` has the
 bugs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

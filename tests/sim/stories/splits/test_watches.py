@@ -3,8 +3,6 @@
 `tests/sim/planted/bugs/split_watches.py` has the bugs that these schedules show.
 """
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -3,8 +3,6 @@
 Batches, range deletes and rate limit checks apply once across a split; no caller sees the seal.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The in-process cache."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import gc

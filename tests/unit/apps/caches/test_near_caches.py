@@ -1,7 +1,5 @@
 """Near caches: copies of the store's keys in a program's memory."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

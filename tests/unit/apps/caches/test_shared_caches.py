@@ -1,7 +1,5 @@
 """A cache that programs share."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import re

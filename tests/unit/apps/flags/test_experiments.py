@@ -1,7 +1,5 @@
 """Experiments of the cluster, evaluated in a program."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

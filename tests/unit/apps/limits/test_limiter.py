@@ -1,7 +1,5 @@
 """The in-process limiter."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

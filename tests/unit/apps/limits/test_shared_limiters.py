@@ -1,7 +1,5 @@
 """`AsyncLimiter(kv)` and `Limiter(kv)` against a cluster's rate limit routes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """The middlewares in real web frameworks: a request is counted under the route pattern of its handler."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from functools import partial

@@ -1,7 +1,5 @@
 """The ASGI, WSGI and aiohttp middlewares, and how they identify the caller to count."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from wsgiref.util import setup_testing_defaults

@@ -1,7 +1,5 @@
 """The client API's encodings: what they accept and refuse, and that they raise no unexpected exception."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Request bodies as other languages and systems encode them."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 

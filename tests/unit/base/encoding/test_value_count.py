@@ -1,7 +1,5 @@
 """Values are counted as a decoder would find them, and no valid body has too many."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

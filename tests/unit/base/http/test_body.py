@@ -1,8 +1,6 @@
 """The end of a request's body is found however its bytes are split, and nothing leaks into the next
 request."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

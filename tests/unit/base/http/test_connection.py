@@ -1,7 +1,5 @@
 """Requests and answers on one real connection: order, framing, persistence."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """The adapter to aiohttp's parser detects an incompatible version of aiohttp before a node serves."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Malformed and hostile requests are refused. The tests send raw bytes over a real socket."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The server's deadlines, caps and stop, on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Bodies sent piece by piece, on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.base.http.messages import BodyStream, Request, Response

@@ -1,7 +1,5 @@
 """TLS on the client port, and the response to plain requests on that port."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

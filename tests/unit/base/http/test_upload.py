@@ -1,7 +1,5 @@
 """Request bodies that the handler consumes while they arrive."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Log lines on a file that cannot always be written."""
 
-from __future__ import annotations
-
 import logging
 import os
 import subprocess

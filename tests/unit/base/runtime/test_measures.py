@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from kvstore.base.runtime.measures import PEAK_S, Histogram, Peak
 
 

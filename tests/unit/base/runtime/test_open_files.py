@@ -1,7 +1,5 @@
 """File descriptors go to the store first, then to connections. `tests/integration` tests a real node."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Promises and the coroutines that wait for them, without an event loop."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

@@ -1,7 +1,5 @@
 """A listener on uvloop accepts a whole backlog in a few turns."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import ExitStack

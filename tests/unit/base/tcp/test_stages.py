@@ -1,7 +1,5 @@
 """Holding input and output until their stage changes nothing that a protocol or its peer can see."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """kvctl experiment: managing experiments by name, and showing a user's variant."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """kvctl gateway token: the stored records, and the secret that is shown only once."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 

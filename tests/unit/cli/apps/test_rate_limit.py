@@ -1,7 +1,5 @@
 """kvctl limit: managing policies by name, and running checks."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

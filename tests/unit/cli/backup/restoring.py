@@ -1,7 +1,5 @@
 """Restores a backup into a second cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ Each moment of an archive is a state that the cluster had, after kills, in a par
 damage; `--prefix` overwrites no key that changed after its comparison.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,8 +1,6 @@
 """The reader of the change stream over HTTP. `tests/sim/stories/backup/test_change_stream.py` has the
 faults."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """backup create, verify, inspect."""
 
-from __future__ import annotations
-
 import json
 import re
 from hashlib import sha256

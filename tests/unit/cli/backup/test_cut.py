@@ -1,7 +1,5 @@
 """A restored cluster has what its source had at the cut, whatever changed while the backup was copied."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

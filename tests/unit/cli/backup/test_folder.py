@@ -1,7 +1,5 @@
 """`backup create --keep`."""
 
-from __future__ import annotations
-
 import errno
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A backup of the shards that still serve."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

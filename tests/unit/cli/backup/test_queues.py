@@ -1,7 +1,5 @@
 """Work queues in a restore."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """A backup through stdout and stdin."""
 
-from __future__ import annotations
-
 import io
 import json
 import subprocess

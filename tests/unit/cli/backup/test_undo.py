@@ -1,7 +1,5 @@
 """`backup restore` with --redis, --etcd and the deadlines of keys."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """`kvctl aside`, on a data directory with a real tablet."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

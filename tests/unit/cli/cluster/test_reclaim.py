@@ -1,7 +1,5 @@
 """kvctl cluster reclaim."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from pathlib import Path

@@ -1,7 +1,5 @@
 """kvctl demo starts its nodes, waits for them, and stops them however it exits. The nodes are fakes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """txn, watch, lease, lock, elect."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """kvctl audit."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.node.telemetry import audit

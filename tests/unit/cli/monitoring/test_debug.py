@@ -1,7 +1,5 @@
 """`kvctl debug`."""
 
-from __future__ import annotations
-
 import io
 import json
 import subprocess

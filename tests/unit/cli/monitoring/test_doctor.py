@@ -1,7 +1,5 @@
 """kvctl doctor: the conditions under which each check fails, and the command itself."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """kvctl quota."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The findings of `kvctl doctor` about the patterns in stored policies and tokens."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

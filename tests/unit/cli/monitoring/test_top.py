@@ -1,7 +1,5 @@
 """kvctl top: rates between two samples."""
 
-from __future__ import annotations
-
 import json
 
 from kvstore.cli.monitoring import top

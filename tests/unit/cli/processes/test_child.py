@@ -1,7 +1,5 @@
 """Child commands of kvctl: signals reach all their processes, and no process is left behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`kvctl shell`: scripts, suggestions, and the prompt on a terminal."""
 
-from __future__ import annotations
-
 import os
 import pty
 import socket

@@ -1,7 +1,5 @@
 """Resolving the names of nodes when look-ups are slow."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import socket

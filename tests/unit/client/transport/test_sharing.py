@@ -1,8 +1,6 @@
 """Calls to several shards of one node share a request, but stay independent. Both clients, on real
 sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

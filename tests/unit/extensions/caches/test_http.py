@@ -1,7 +1,5 @@
 """The routes of caches, over in-memory pools behind a router that answers at once."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

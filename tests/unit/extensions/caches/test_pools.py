@@ -1,7 +1,5 @@
 """Cache entries in the memory of leaders, over real replicas: a get returns the last put, or a miss."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from random import Random

@@ -1,7 +1,5 @@
 """The routes of experiments, over real state machines behind a router that answers at once."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

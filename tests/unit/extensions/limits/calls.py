@@ -1,7 +1,5 @@
 """Requests to the rate limiter's routes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.api_node import ApiNode, Reply

@@ -1,7 +1,5 @@
 """Checks whose counters are parted by a split, before, during or between their attempts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The routes of rate limits, over real state machines behind a router that answers at once."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

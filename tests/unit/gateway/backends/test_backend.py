@@ -1,7 +1,5 @@
 """Backends: choosing a URL, the circuit breaker, the limit on concurrent requests, and their log lines."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """The gateway's budget of open files."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import socket

@@ -1,7 +1,5 @@
 """The heads of backend responses: which fields are parsed, forwarded or refused."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.errors import InvalidArgument

@@ -1,7 +1,5 @@
 """Host names of backends, with a resolver that the test controls."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Reading gateway.yaml and the environment, and the error messages for mistakes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

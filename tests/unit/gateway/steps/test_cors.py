@@ -1,7 +1,5 @@
 """CORS at the gateway. `tests/integration/test_gateway_browser.py` asks a real browser."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.base.config import ConfigError

@@ -1,7 +1,5 @@
 """A request with an Idempotency-Key is executed once, and every retry gets the same answer."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import ExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Identifying the caller: the gateway verifies JSON Web Tokens, and sends passports to backends."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import json

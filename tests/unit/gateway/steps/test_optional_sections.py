@@ -1,7 +1,5 @@
 """An optional section fails alone: its page, and the routes to its backend, go on."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import struct

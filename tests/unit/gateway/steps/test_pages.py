@@ -1,7 +1,5 @@
 """Pages composed from several backends: sections fail independently, and share one time budget."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Proxying of requests and responses, on real connections."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -1,7 +1,5 @@
 """The steps that need no I/O: paths, callers, traces, routes, header fields and the breaker."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

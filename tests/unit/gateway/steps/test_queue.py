@@ -1,7 +1,5 @@
 """A backend's queue, and each caller's share of its slots."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

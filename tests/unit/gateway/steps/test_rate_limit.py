@@ -1,7 +1,5 @@
 """The gateway's rate limits: by address, by token, and by the policies of the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Which route a request takes, and what a browser's preflight reaches."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

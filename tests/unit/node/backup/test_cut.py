@@ -1,7 +1,5 @@
 """Choosing the revisions at which a backup reads, against shards with scripted answers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

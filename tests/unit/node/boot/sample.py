@@ -1,7 +1,5 @@
 """A cluster file, and the proposal that founds its cluster."""
 
-from __future__ import annotations
-
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId
 from kvstore.wire.boot_messages import Ballot, Directory, Proposal, ShardPlan
 

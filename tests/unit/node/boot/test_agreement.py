@@ -3,8 +3,6 @@
 An emptied node creates no second cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """What a node persists after it becomes a member, and before its replicas send their first message."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """The founding settings bind a member, even if its cluster.yaml has changed since."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

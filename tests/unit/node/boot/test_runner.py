@@ -1,7 +1,5 @@
 """The first boot on a runtime and real data directories: persist before sending, and call back once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """Disk maintenance: when tablets are flushed, how far logs are cut, and the effects of a full or dead
 disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

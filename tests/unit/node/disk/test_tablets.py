@@ -1,7 +1,5 @@
 """Which tablet directory belongs to which replica, and which parts of a data directory are not trusted."""
 
-from __future__ import annotations
-
 import errno
 import os
 

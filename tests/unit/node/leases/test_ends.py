@@ -1,7 +1,5 @@
 """The leader of a lease's home shard notifies the other shards of the lease's end, until all acknowledge."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Expiry of due deadlines: prompt, paced, one command at a time, and only on a leader."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock, patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Choosing the surviving copy from which a shard is recovered."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from kvstore.node.majority_loss.plan import UNKNOWN_MAX, Loss, LossSurvey, desired_nodes_without

@@ -1,7 +1,5 @@
 """The outcome of transactions after some shards have lost committed entries."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.node.majority_loss.transactions import Known, Settlement, Torn, TxnLedger, questions, settle

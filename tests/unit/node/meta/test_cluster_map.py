@@ -1,7 +1,5 @@
 """The copy of the meta shard's records that every node keeps."""
 
-from __future__ import annotations
-
 from kvstore.node.features import SETTINGS_KEY
 from kvstore.node.meta.cluster_map import (
     REMOVED,

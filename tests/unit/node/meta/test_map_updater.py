@@ -1,7 +1,5 @@
 """Every node follows the meta shard's records, and keeps its copy of them across a restart."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.base.runtime.promises import spawn

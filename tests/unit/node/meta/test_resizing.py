@@ -1,7 +1,5 @@
 """Which numbers of shards and replicas a cluster accepts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The cluster's feature level: where it is stored, how nodes follow it, and how it is raised irreversibly."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import msgspec

@@ -1,7 +1,5 @@
 """A short notation for the configuration of a shard."""
 
-from __future__ import annotations
-
 from kvstore.raft.messages import Configuration
 from kvstore.types import NodeId, ReplicaId, ShardId
 

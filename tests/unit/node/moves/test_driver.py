@@ -1,7 +1,5 @@
 """How a leader drives its shard from one configuration to the next."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.node.moves.driver import ADDING_MAX, LEARNER_TIMEOUT_S, Moves

@@ -1,7 +1,5 @@
 """A node creates and destroys replicas on the orders of shard leaders."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Manual changes of a desired placement: which are accepted, and which are refused and why."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.errors import InvalidArgument

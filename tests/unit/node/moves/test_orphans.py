@@ -1,7 +1,5 @@
 """Orphaned replicas: which node may order their destruction, and when."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.node.moves.orphans import ASK_ALL_EVERY, ASK_S, Orphans

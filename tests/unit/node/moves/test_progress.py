@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from kvstore.base.encoding.cluster_status import Move
 from kvstore.node.moves.progress import moves_of
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term

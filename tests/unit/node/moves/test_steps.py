@@ -1,7 +1,5 @@
 """The next step of a move or rebuild, derived from a configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Members whose settings differ: which are reported, and which count towards a leader lease."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.base.config import Config, agreed_facts, as_text, config_hash, parse_config

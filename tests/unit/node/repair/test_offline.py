@@ -3,8 +3,6 @@
 A quarantine is lifted only if nothing was lost.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from typing import Any

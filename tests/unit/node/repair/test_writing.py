@@ -1,7 +1,5 @@
 """A shard's tablet is made from a copy of its ancestor, on RocksDB."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace

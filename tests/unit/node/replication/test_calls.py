@@ -1,7 +1,5 @@
 """A call is answered once. The error at its deadline depends on how far the call got."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

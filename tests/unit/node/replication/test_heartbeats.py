@@ -1,7 +1,5 @@
 """Heartbeats of a node for all the quiet shards it leads."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.store import commands

@@ -1,7 +1,5 @@
 """The replica host's loop: which writes share a sync, what waits for the sync, and what a failure stops."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

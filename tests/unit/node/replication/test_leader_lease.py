@@ -1,7 +1,5 @@
 """From when a leader lease is counted, how long it is, and the promise that it needs."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Group commit: which writes form a batch, which callbacks run, and the effects of a failing disk."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from kvstore.errors import ReadTimeout
 from kvstore.node.replication.calls import Call, ReadCall
 from kvstore.node.replication.read_rounds import ReadRounds

@@ -1,7 +1,5 @@
 """Waiting reads are parked on the node that confirmed them, and woken by applied entries."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """One replica: its queue, entries and waiting callers. With a single voter, a synced entry is committed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Shard clocks are advanced by followers, sent in heartbeats, logged, and never ahead of the leader's."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.node.replication.replica_clock import FOLLOWED_PACE

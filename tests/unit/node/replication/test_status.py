@@ -1,7 +1,5 @@
 """Collecting the status of all nodes for operators, without waiting for nodes that do not answer in time."""
 
-from __future__ import annotations
-
 from kvstore.base.runtime.promises import Promise
 from kvstore.node.replication.status import ASK_S, Status
 from kvstore.store import commands

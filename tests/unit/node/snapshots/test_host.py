@@ -1,7 +1,5 @@
 """When and for which replica a snapshot is made, when it is installed, and when the old tablet is deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

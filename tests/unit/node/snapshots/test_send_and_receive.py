@@ -1,7 +1,5 @@
 """Sender and receiver of snapshots over a network that loses, repeats, reorders and damages frames."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from random import Random

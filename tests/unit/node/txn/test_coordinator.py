@@ -1,7 +1,5 @@
 """The transaction coordinator, against shards with scripted answers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

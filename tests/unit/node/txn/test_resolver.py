@@ -1,7 +1,5 @@
 """How a leader resolves the prepared transactions of its shard, against shards with scripted answers."""
 
-from __future__ import annotations
-
 import itertools
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Feeds over real replicas lose, repeat and reorder no event: for live, lagging, slow and remote readers."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """All watches of a node: progress lines are spread over time, writes take turns, and shutdown is orderly."""
 
-from __future__ import annotations
-
 from itertools import combinations
 from unittest.mock import patch
 

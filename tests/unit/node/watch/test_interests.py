@@ -1,7 +1,5 @@
 """Finding the watchers of a key, and the ranges that are requested from the change log."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Lists of per-shard values keep their meaning for every key, whichever shards are split later."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.errors import Compacted

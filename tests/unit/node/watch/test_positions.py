@@ -1,8 +1,6 @@
 """Watch positions survive encoding, sort like their changes, and are refused if they are from another
 store."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

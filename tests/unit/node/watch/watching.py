@@ -1,7 +1,5 @@
 """Watches on a node of a group, and their readers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Frequent keepalives share commands; rare ones and those of a lone caller do not wait."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from kvstore.ports.etcd.service.renewals import FULL_COUNT, Renewals

@@ -1,7 +1,5 @@
 """Requests to the routes of leases."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

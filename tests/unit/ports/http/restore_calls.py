@@ -1,7 +1,5 @@
 """Requests for the steps of a restore."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.api_node import ApiNode, Reply

@@ -1,7 +1,5 @@
 """Acknowledgements without a write, which a client sends when it closes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """POST /v1/backup and the pages of a shard."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.service.backup import full as backup

@@ -1,7 +1,5 @@
 """Batches: independent results, order per key, exactly once."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

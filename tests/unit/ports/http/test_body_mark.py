@@ -1,8 +1,6 @@
 """A request with an Idempotency-Key stores a marker with its body's hash, against which retries are
 checked."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The console's files, the way to them, and the rules for requests from browsers."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A body that is small, but would be large in memory, is refused before it is built."""
 
-from __future__ import annotations
-
 import json
 import re
 import tracemalloc

@@ -1,7 +1,5 @@
 """Dispatching requests, the cluster and monitoring routes, and their OpenAPI description."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Behaviour common to the routes of policies, experiments and caches: complete lists, and size limits."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 

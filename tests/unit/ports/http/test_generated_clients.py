@@ -1,7 +1,5 @@
 """Clients that third-party tools generate from the OpenAPI document can write values and read them back."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The grant that each route, and each operation within a route, needs when authentication is on."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, NamedTuple
 

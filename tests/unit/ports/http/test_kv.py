@@ -1,7 +1,5 @@
 """Single keys: every line of the contract about PUT, GET, HEAD, DELETE and POST on /v1/kv/{key}."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

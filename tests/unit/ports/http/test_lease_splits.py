@@ -1,7 +1,5 @@
 """Leases whose home shard, or whose keys' shards, have split."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.base.encoding import api

@@ -1,7 +1,5 @@
 """Leases over HTTP: granting, renewing, showing and revoking them, and attaching keys."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

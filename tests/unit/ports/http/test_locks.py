@@ -1,7 +1,5 @@
 """Locks and elections over HTTP: acquiring, waiting, holding, giving up, and their write-protected keys."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

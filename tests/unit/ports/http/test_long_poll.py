@@ -1,7 +1,5 @@
 """`GET /v1/kv/{key}?wait=` is held until there is a change that the caller has not seen."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.api_node import ApiNode, Reply

@@ -1,7 +1,5 @@
 """The routes that add and remove nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.api_node import ApiNode

@@ -1,7 +1,5 @@
 """The OpenAPI document matches the node's requests and answers, since clients are generated from it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jsonschema

@@ -1,7 +1,5 @@
 """The fast path for a batch of plain puts behaves exactly like the general path."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

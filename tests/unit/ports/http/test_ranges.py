@@ -1,7 +1,5 @@
 """Scans, counts and range deletes over all shards."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """POST /v1/requests: each inner request is answered separately, as soon as possible."""
 
-from __future__ import annotations
-
 import gc
 import json
 import sys

@@ -1,7 +1,5 @@
 """POST /v1/restore: the steps that fill an empty store, on real tablets."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

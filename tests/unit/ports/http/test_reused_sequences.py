@@ -1,8 +1,6 @@
 """A client that reuses a sequence number for another kind of write gets the stored result of the first one.
 Reading that result must never raise in the loop that applies entries, because that would stop the node."""
 
-from __future__ import annotations
-
 from itertools import permutations
 from typing import Any
 

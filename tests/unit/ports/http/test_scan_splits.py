@@ -1,7 +1,5 @@
 """Scans and counts that meet a split, between their pages or inside of one."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

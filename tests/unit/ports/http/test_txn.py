@@ -1,7 +1,5 @@
 """Transactions over HTTP: bodies, one shard, several shards, exactly once."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Transactions whose shards split: before, during or after a request, or between a request and its retry."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Users on a node: when a node knows them, which parts of an answer they see, and changes during requests."""
 
-from __future__ import annotations
-
 import json
 import logging
 from typing import Any

@@ -1,7 +1,5 @@
 """The contract of `GET /v1/watch`, on a node without local replicas."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

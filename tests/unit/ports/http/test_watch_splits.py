@@ -1,7 +1,5 @@
 """Watches across splits, on a node without local replicas."""
 
-from __future__ import annotations
-
 from itertools import count
 from random import Random
 

@@ -1,7 +1,5 @@
 """Keys, batches and range deletes whose shards split before, during or between their attempts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

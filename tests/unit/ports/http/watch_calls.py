@@ -1,7 +1,5 @@
 """Requests to the routes of watches and ranges, and readers of their answers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.placement import ShardMap

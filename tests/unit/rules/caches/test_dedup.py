@@ -1,7 +1,5 @@
 """A put is applied at most once, or is recognized as too old to deduplicate."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvstore.rules.caches.dedup import EPOCH_BITS, PutStatus, RecentPuts

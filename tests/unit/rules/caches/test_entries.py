@@ -1,7 +1,5 @@
 """Which entries a cache keeps, and for how long."""
 
-from __future__ import annotations
-
 import random
 from threading import RLock
 

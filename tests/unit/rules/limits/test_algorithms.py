@@ -1,7 +1,5 @@
 """Checks each algorithm by listing its admissions, and counting them in every period."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 import pytest

@@ -1,7 +1,5 @@
 """Allowances: their size, their lifetime, and the bound on what they can admit."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """In-memory counters are bounded. Idle counters are evicted, but never counters near their limit."""
 
-from __future__ import annotations
-
 import tracemalloc
 from threading import Lock
 

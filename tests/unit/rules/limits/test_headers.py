@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from kvstore.rules.limits.algorithms import Verdict
 from kvstore.rules.limits.headers import PolicyVerdict, headers_of, tightest_of
 from kvstore.rules.limits.limit import Algorithm, Limit

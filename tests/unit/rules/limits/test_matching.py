@@ -1,7 +1,5 @@
 """Which requests a policy counts, under which subject, and with which limit."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv4Network
 
 import pytest

@@ -1,7 +1,5 @@
 """Parsing policies, and the error messages for invalid policies."""
 
-from __future__ import annotations
-
 import pytest
 import yaml
 

@@ -1,7 +1,5 @@
 """Rate limit counters in a tablet: charged atomically and once, bounded in size, and deleted on expiry."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,8 +1,6 @@
 """Slices of the change log are complete and ordered, never split a revision, and have the values of the
 time."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """History against a model: every retained revision reads as it was, and older revisions are refused."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

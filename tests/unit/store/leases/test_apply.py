@@ -1,8 +1,6 @@
 """Lease ops on the home shard and on the shards of attached keys, also when they come early, late or
 twice."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The lock queue: one holder at a time, in order, known to its caller, with fences that only grow."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

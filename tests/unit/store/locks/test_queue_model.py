@@ -5,8 +5,6 @@ A semaphore has at most as many holders as permits, admits waiters in order, and
 permit.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any

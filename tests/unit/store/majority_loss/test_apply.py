@@ -1,7 +1,5 @@
 """A tablet that is recovered from a single copy stays closed until its transactions are settled."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A meter stays exact whatever is applied while it counts, and changes nothing that is written."""
 
-from __future__ import annotations
-
 from random import Random
 from unittest.mock import patch
 

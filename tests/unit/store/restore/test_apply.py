@@ -1,7 +1,5 @@
 """The ops that fill a tablet from a backup, and that pause transactions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -5,8 +5,6 @@ worker exits and the job is lost. The steps are told by their form, and not by t
 can change. No state links them, because the disk may fill or the leader change in between.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.ports.redis.service.wire import CommandOrMulti, Multi

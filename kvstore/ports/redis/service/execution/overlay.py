@@ -4,8 +4,6 @@ The revision of each key that is read is recorded. These *guards* go into the lo
 only if those keys are still unchanged. A *mark* is a savepoint: a position in the undo log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final

@@ -5,8 +5,6 @@ and remembers the versions that were replaced. That costs as much as the new cha
 of the keys is.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from itertools import groupby

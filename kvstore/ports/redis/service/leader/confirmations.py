@@ -7,8 +7,6 @@ the next command. If the node stays silent, its client is skipped until the requ
 The first time that a batch needs a confirmation, it asks for those of all clients that the batch is likely to
 serve (`forecast.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final

@@ -1,8 +1,6 @@
 """Guesses which blocked commands a batch will serve, so that one round trip confirms all their clients. A
 wrong guess costs only messages, or another round trip."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import islice

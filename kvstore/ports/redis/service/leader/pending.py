@@ -1,7 +1,5 @@
 """The requests that a leader has not answered yet, and the index of the blocked ones by key."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -6,8 +6,6 @@ large reply from the shard, in pieces; so at a node without a replica, even a la
 log. Expiry waits while an op with many guards commits or runs again, or it could void every run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import count
 from typing import Final

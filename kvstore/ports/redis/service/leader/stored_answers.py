@@ -4,8 +4,6 @@ GETEX writes only a deadline, but its answer has the whole value. The stored ans
 a resent request gets the value from the shard's history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

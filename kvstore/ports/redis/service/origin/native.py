@@ -4,8 +4,6 @@ This checks the caller's grants, and sends each command to the shard of its keys
 like any other command, so it is atomic and happens once. MGET, DEL and EXISTS are split up by key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """SCAN, KEYS and DBSIZE for database 16, the HTTP API's keys. They read all shards, in key order."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

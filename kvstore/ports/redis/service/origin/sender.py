@@ -4,8 +4,6 @@ Pipelines that arrive together share one request. A request that gets no answer 
 identity, so that it runs at most once. A pipeline that the shard reports as not run joins a new request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from enum import IntEnum
 from functools import partial

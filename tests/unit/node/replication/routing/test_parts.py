@@ -1,7 +1,5 @@
 """Cutting a request by shard, the indexes of its ops, and cutting again after a split."""
 
-from __future__ import annotations
-
 import weakref
 from typing import Any
 

@@ -1,8 +1,6 @@
 """Routing: where an operation is sent, which operations may be resent, and which replica may answer a
 read."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec
