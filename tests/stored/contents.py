@@ -89,6 +89,12 @@ def fill(site: Site, level: int) -> Notes:
         notes["reader"] = site.kvctl("user", "add", "ann", "--role", "reader").strip()
         notes["admin"] = site.cluster.token = site.kvctl("auth", "enable").strip()
         _count_once(site)
+    if level >= 9:
+        _fill_schedules_and_gaps(site, notes)
+        site.kvctl("role", "set", "archiver", "backup")
+        notes["archiver"] = site.kvctl("user", "add", "bob", "--role", "archiver").strip()
+        notes["token_dates"] = _token_dates(site)
+        assert all(notes["token_dates"].values())
     return notes
 
 
@@ -108,6 +114,7 @@ def check(site: Site, notes: Notes, *, is_copy: bool = False, has_versions: bool
     if not is_copy:
         assert site.send("GET", f"/v1/kv/twice?revision={notes['first_revision']}").body == b"first"
         assert site.call("GET", "/v1/locks/door")["fence"] == notes["lock"]["fence"]
+        assert (site.call("GET", "/v1/locks/door")["held_ms"] is not None) == (level >= 9)
         site.call("DELETE", f"/v1/locks/door/{notes['lock']['token']}")
         _count_once(site)
     assert site.call("POST", "/v1/locks/door", {"ttl": "1m"})["fence"] > notes["lock"]["fence"]
@@ -124,6 +131,11 @@ def check(site: Site, notes: Notes, *, is_copy: bool = False, has_versions: bool
     if level >= 3:
         _check_queues(site, level, notes)
         assert json.loads(site.send("PUT", "/v1/kv/plain/more", b"1").body)["code"] == "quota-exceeded"
+    if level >= 9:
+        _check_schedules_and_gaps(site, notes)
+        bob = {"Authorization": f"Bearer {notes['archiver']}"}
+        assert site.call("GET", "/v1/auth/self", **bob)["grants"] == ["backup"]
+        assert _token_dates(site) == notes["token_dates"]
     if "acknowledged" in notes:
         _check_transactions(site, notes["acknowledged"])
     _check_users_keys(site, users_keys(level))
@@ -132,6 +144,10 @@ def check(site: Site, notes: Notes, *, is_copy: bool = False, has_versions: bool
 def _count_once(site: Site) -> None:
     """A repetition by the same user is a retry."""
     site.call("POST", "/v1/kv/counter?op=incr", {"by": 1}, Idempotency_Key='"once"')
+
+
+def _token_dates(site: Site) -> dict[str, dict[str, int]]:
+    return {each["user"]: each["created_ms"] for each in site.call("GET", "/v1/users")["users"]}
 
 
 def _check_users_keys(site: Site, keys: list[str]) -> None:
@@ -256,6 +272,36 @@ def _check_queues(site: Site, level: int, notes: Notes) -> None:
     if level >= 4:
         assert len(site.call("GET", "/v1/queues/later/delayed")["items"]) == 1
         assert [item["value"] for item in site.call("GET", "/v1/queues/failing/dead")["items"]] == ["dead"]
+
+
+SCHEDULES = {
+    "hourly": {"every": "1h", "value": "report {slot}"},
+    "nightly": {"cron": "0 3 * * *", "timezone": "Europe/Berlin", "value": "all"},
+}
+
+
+def _fill_schedules_and_gaps(site: Site, notes: Notes) -> None:
+    for name, schedule in SCHEDULES.items():
+        site.call("PUT", f"/v1/schedules/reports/{name}", schedule)
+    notes["schedules"] = _schedules(site)
+    ids = [site.call("POST", "/v1/queues/gaps/items", value)["id"] for value in (b"a", b"cancelled", b"c")]
+    assert site.call("POST", f"/v1/queues/gaps/cancel?id={ids[1]}")["cancelled"]
+
+
+def _check_schedules_and_gaps(site: Site, notes: Notes) -> None:
+    assert [each["name"] for each in notes["schedules"]] == [*SCHEDULES]
+    assert _schedules(site) == notes["schedules"]
+    assert site.call("GET", "/v1/queues/gaps")["waiting"] == 2
+    assert [item["value"] for item in site.call("GET", "/v1/queues/gaps/waiting")["items"]] == ["a", "c"]
+    taken = [site.call("POST", "/v1/queues/gaps/take") for _ in range(3)]
+    assert [job and job["value"] for job in taken] == ["a", "c", None]
+
+
+def _schedules(site: Site) -> list[dict[str, Any]]:
+    """The schedules, without the fields that depend on today's date."""
+    kept = ("queue", "name", "every_ms", "cron", "timezone")
+    found = site.call("GET", "/v1/schedules")["schedules"]
+    return [{name: each[name] for name in kept} for each in found]
 
 
 # ---- transactions --------------------------------------------------------------------------------

@@ -30,6 +30,7 @@ RELEASES = {
     "0.7": "923bcb6d",
     "0.8": "084be0b9",
     "0.9": "4604a584",
+    "0.10": "717208cf8",
 }
 """The commit of each release. Its place in this list is the feature level that it has added."""
 KILLS_MAX = 20
