@@ -313,10 +313,9 @@ def lock_info_of(fields: Any) -> LockInfo:
         )
         for each in fields.get("holders", [fields])
     )
-    if (waiters := fields.get("waiters")) is not None:
-        waiters = tuple(
-            LockWaiter(codec.octets(each, "value"), seconds(each, "waited_ms")) for each in waiters
-        )
+    waiters = tuple(
+        LockWaiter(codec.octets(each, "value"), seconds(each, "waited_ms")) for each in fields["waiters"]
+    )
     return LockInfo(holders, waiters)
 
 

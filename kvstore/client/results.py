@@ -52,8 +52,8 @@ class LockInfo:
 
     holders: tuple[LockHolder, ...]
     """Oldest first."""
-    waiters: tuple[LockWaiter, ...] | None
-    """In the order in which they will get the lock. None below feature level 9."""
+    waiters: tuple[LockWaiter, ...]
+    """In the order in which they will get the lock."""
 
 
 @arguments.not_a_plain_value("`value` or `text`")

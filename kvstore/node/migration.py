@@ -18,6 +18,7 @@ from kvstore import levels
 from kvstore.base.runtime.protocols import Lane
 from kvstore.files import Files, join
 from kvstore.node.boot.identity import DataDirectory, DirectoryIdentity
+from kvstore.node.features import LEVELS
 from kvstore.node.meta import map_updater
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.peers.handshake import Handshake, runs_below_oldest
@@ -34,10 +35,11 @@ def is_outdated(identity: DirectoryIdentity) -> bool:
 
 
 def describe(identity: DirectoryIdentity, path: str) -> str:
+    release = LEVELS[levels.OLDEST].release
     return (
         f"data directory {path} is at feature level {identity.level}, and must be raised to {levels.OLDEST}, "
         "which cannot be undone. Stop all nodes and start them with this release; or, to avoid the outage, "
-        "go back, bring all nodes to release 0.9, and run its `kvctl cluster upgrade` first"
+        f"go back, and run `kvctl cluster upgrade` while all nodes run release {release}"
     )
 
 

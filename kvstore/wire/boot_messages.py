@@ -63,8 +63,7 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True):
     zones_first: bool = False
     """The first value of `ClusterSettings.zones_first`."""
     admin_token_hash: str = ""
-    """The setting of that name. Seeds of release 0.9 ignore this field, but never agree with one that has the
-    setting, because it is among `BootState.facts`."""
+    """The setting of that name."""
 
     def directory_of(self, node: NodeId) -> bytes | None:
         return next((each.id for each in self.directories if each.node == node), None)

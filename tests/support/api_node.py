@@ -737,7 +737,7 @@ def access_on(router: Any, runtime: Any) -> Access:
     cluster_map.revision = 1
     features = Features()
     features.rise(SUPPORTED)
-    return Access(router, runtime, MetaRecords(router, runtime), cluster_map, features, lambda: "")
+    return Access(router, runtime, MetaRecords(router, runtime), cluster_map, lambda: "")
 
 
 class ApiNode:

@@ -86,7 +86,7 @@ class Lock(BaseLock[Held]):
 
     def free(self, fence: int, *, timeout: Duration | None = None) -> None:
         """Take the lock from the holder with this fence, which `info` shows. The next waiter gets it. This
-        needs the grant `admin`, and feature level 9.
+        needs the grant `admin`.
 
         Raises:
             Conflict: no holder has this fence now, and nothing was freed.

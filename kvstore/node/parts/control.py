@@ -49,7 +49,6 @@ class Control:
             runtime,
             records,
             cluster_map,
-            resources.features,
             self._founding_admin,
             required_by=host.me if needs_authentication(written, written.node(host.me)) else None,
             is_founded_closed=bool(written.admin_token_hash),

@@ -210,7 +210,6 @@ async def _take(exchange: Exchange, queue: Queue, body: _Request, permits: int =
 
 
 async def _show_holder(exchange: Exchange, queue: Queue) -> None:
-    # A header, because nodes of the previous release refuse an unknown parameter.
     waiters_max = api.integer(exchange.request.headers.get("KV-Waiters", "0"), "KV-Waiters", 0, ENTRIES_MAX)
     state = await queue.holder(*consistency_of(exchange.query), waiters_max)
     head = age_head(state.staleness_s)
@@ -223,7 +222,7 @@ async def _show_holder(exchange: Exchange, queue: Queue) -> None:
         fields["permits"] = state.permits
         fields["holders"] = [_holder_fields(exchange, holder) for holder in state.holders]
     if waiters_max:
-        fields["waiters"] = state.waiters and [
+        fields["waiters"] = [
             named_bytes("value", each.value, {"waited_ms": each.waited_ms}, exchange.wants_msgpack)
             for each in state.waiters
         ]

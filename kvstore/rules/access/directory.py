@@ -99,9 +99,6 @@ class Directory(msgspec.Struct, frozen=True):
     def token_ids(self) -> set[str]:
         return {token_id for user in self.users.values() for token_id in user.tokens}
 
-    def has_grant(self, grant: str) -> bool:
-        return any(grant in grants for grants in self.roles.values())
-
     # ---- changes ---------------------------------------------------------------------------------
 
     def with_dates(self, created_ms: Mapping[str, int]) -> Directory:

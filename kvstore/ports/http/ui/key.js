@@ -131,7 +131,6 @@ async function beforeDeletion(key, signal) {
     return { version: revision && (await read(key, BigInt(revision) - 1n, signal)), whyNone };
   } catch (error) {
     if (error.code === "compacted") return { whyNone };
-    if (error.status === 501) return { whyNone: error.message };
     throw error;
   }
 }

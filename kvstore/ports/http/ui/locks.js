@@ -86,8 +86,8 @@ function valueOf(caller) {
 }
 
 function waitersOf(kind, { name, waiting, waiters }) {
-  // Below feature level 9, a node knows only their number.
-  if (!waiters?.length) return waiting === 0 ? muted("nobody") : count(waiting);
+  if (!waiters) return "–"; // A name that a browser cannot ask for.
+  if (waiters.length === 0) return muted("nobody");
   const line = (each) => h("div", valueOf(each), each.waited_ms !== null && muted(` for ${duration(each.waited_ms)}`));
   const all = async () => {
     try {

@@ -46,7 +46,6 @@ function rejections(page, form) {
   else {
     poll({ ...page, report }, EVERY_MS, async (signal) => {
       const { rejections: rows, missing } = await get("v1/activity", {}, signal);
-      if (!rows) return patch(content, empty("The nodes count rejections from feature level 9 on."));
       const help = "A shadow policy counts what it would reject. Rejections that a client repeats itself are left out.";
       const cells = rows.map((row) => rejectionRow(row, form));
       patch(
