@@ -332,3 +332,11 @@ def drop_frames(error: BaseException | None) -> None:
         earlier = error.__cause__ or error.__context__
         error.__traceback__ = error.__cause__ = error.__context__ = None
         error = earlier
+
+
+def naming[E: KvError](error: E, key: bytes | None) -> E:
+    """Name the key that was in the way of a request, in the error's text and in its field `key`."""
+    if key is not None:
+        error.detail += f": key {key.decode(errors='backslashreplace')!r:.200}"
+        error.args, error.fields["key"] = (error.detail,), key
+    return error

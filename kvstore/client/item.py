@@ -24,11 +24,11 @@ class Item:
     lease: str | None = None
     """The id of the lease that the key is attached to."""
     ttl_s: float | None = field(default=None, compare=False)
-    """The seconds until the key expires. Set by gets, also in a batch, and by scans with `with_ttl`; None in
-    the results of transactions and in `prev`."""
+    """The seconds until the key expires. Set by gets, also in a batch or a transaction, and by scans with
+    `with_ttl`; None in `prev`."""
     content_type: str | None = field(default=None, compare=False)
     """The media type that was stored with the value. If there is none, a get gives
-    `application/octet-stream`, as HTTP does, and scans, transactions and `prev` give None."""
+    `application/octet-stream`, as HTTP does, and scans and `prev` give None."""
     staleness_s: float | None = field(default=None, compare=False)
     """For a read with `consistency="stale"`: the maximum age of the value, in seconds."""
 

@@ -76,10 +76,17 @@ class Namespace:
             elif name in ("then", "otherwise"):
                 given[name] = [self.operation(each) for each in value]
             elif name == "body":
-                given[name] = lambda transaction, body=value: body(self.shown(transaction))
+                given[name] = self._inside(value)
         if is_range and given.get("prefix") is None:
             start, end = (arguments.octets(given.get(each) or b"", each) for each in ("start", "end"))
             given.update(start=self.prefix + start, end=self.prefix + end if end else prefix_end(self.prefix))
+
+    def _inside(self, body: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        def run(transaction: Any) -> Any:
+            return body(self.shown(transaction))
+
+        vars(run)["__wrapped__"] = body  # Busy keys are remembered for each function.
+        return run
 
     def key(self, key: str | bytes) -> bytes:
         return self._stored(codec.key_bytes(key))
@@ -129,15 +136,15 @@ class Namespace:
             for name in result.__dataclass_fields__:
                 value = getattr(result, name)
                 if name == "key":
-                    changed[name] = self._own(value)
+                    changed[name] = self.own(value)
                 elif name == "keys":  # a lease may also have keys outside of the namespace
-                    changed[name] = tuple(filter(None, map(self._own, value)))
+                    changed[name] = tuple(filter(None, map(self.own, value)))
                 elif name in ("prev", "items", "results"):
                     changed[name] = self.shown(value)
             return replace(result, **changed)
         return result
 
-    def _own(self, stored: bytes) -> bytes | None:
+    def own(self, stored: bytes) -> bytes | None:
         head = _head_of(stored)
         return head + stored[len(head + self.prefix) :] if stored.startswith(self.prefix, len(head)) else None
 

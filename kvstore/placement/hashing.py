@@ -8,6 +8,8 @@ Shards are sealed in the order of their ids, so two numbers describe the whole m
 number in a binary heap: a one, followed by the leading bits of the shard's tokens.
 """
 
+from collections.abc import Iterable
+
 from mmh3 import mmh3_x64_128_utupledigest
 
 from kvstore.types import META_SHARD, ShardId, Token
@@ -30,6 +32,13 @@ def hash_tag(key: bytes) -> bytes:
             return key[start + 1 : end]
         start = key.find(b"{", end + 1)
     return key
+
+
+def turn_key(keys: Iterable[bytes]) -> bytes:
+    """Return the key whose shard's leader keeps the turns at these keys. That is their own shard if they
+    share a hash tag. Other rivals have only some keys in common, so they all meet at the first shard."""
+    tags = {b"" if (tag := hash_tag(key)) == key else b"{%b}" % tag for key in keys}
+    return tags.pop() if len(tags) == 1 else b""
 
 
 def token_of(key: bytes) -> Token:

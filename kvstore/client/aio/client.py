@@ -157,8 +157,8 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
     async def transact[T](
         self, body: Callable[[Transaction], Awaitable[T]], *, timeout: Duration | None = None
     ) -> T:
-        """Run `body` in a transaction and return its result. After a conflict, `body` is run again with
-        backoff, so it should have no effects except through the transaction.
+        """Run `body` in a transaction and return its result. After a conflict, `body` is run again when
+        its turn has come, so it should have no effects except through the transaction.
 
         Raises:
             Conflict: every run until the timeout ended in a conflict.

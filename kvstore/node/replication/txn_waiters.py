@@ -17,7 +17,7 @@ undecided at that time, so the read may be ordered before them. At the deadline,
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from kvstore.errors import Overloaded, TxnConflict
+from kvstore.errors import Overloaded, TxnConflict, naming
 from kvstore.node.replication.calls import Call, ReadCall, Stage, WriteCall
 from kvstore.store import commands
 from kvstore.store.txn import ops as txn_commands
@@ -52,11 +52,9 @@ class _Claims:
         self._shared |= held.shared
         self._exclusive |= held.exclusive
 
-    def forbid(self, shared: set[bytes], exclusive: set[bytes]) -> bool:
-        """Whether locking these keys would conflict with a claim."""
-        if not self._exclusive.isdisjoint(shared) or not self._exclusive.isdisjoint(exclusive):
-            return True
-        return not self._shared.isdisjoint(exclusive)
+    def forbid(self, shared: set[bytes], exclusive: set[bytes]) -> set[bytes]:
+        """Those of the keys whose locks would conflict with a claim."""
+        return (self._exclusive & shared) | (self._exclusive & exclusive) | (self._shared & exclusive)
 
 
 class _HeldRead(NamedTuple):
@@ -126,12 +124,12 @@ class TxnWaiters:
         if not isinstance(prepare, txn_commands.Prepare):
             return False
         keys = keys_of(ops)
-        if not (self._claims.forbid(*keys) or (starving and starving.forbid(*keys))):
+        if not (claimed := self._claims.forbid(*keys) or (starving and starving.forbid(*keys))):
             return False
         if prepare.waits:
             self.hold_write(call)
         else:
-            call.fail(TxnConflict("others wait for a key of this transaction"))
+            call.fail(naming(TxnConflict("others wait for a key of this transaction"), min(claimed)))
         return True
 
     def is_due(self, intents: Intents) -> bool:
@@ -171,12 +169,13 @@ class TxnWaiters:
         self._reads = []
         return calls
 
-    def expire(self, now: float) -> None:
+    def expire(self, now: float, intents: Intents) -> None:
         """Fail the calls that have reached their deadline, and drop all answered calls."""
         self._shed_prepares(now)
         for call in self:
             if call.done is not None and now >= call.deadline - (EARLY_S if call.is_forwarded else 0.0):
-                call.fail(TxnConflict("a transaction held a key of this request until its deadline"))
+                conflict = TxnConflict("a transaction held a key of this request until its deadline")
+                call.fail(naming(conflict, _locked_key(call, intents)))
         self._reads = [held for held in self._reads if held.call.done is not None]
         self._keep_writes([held for held in self._writes if held.call.done is not None])
 
@@ -196,8 +195,9 @@ class TxnWaiters:
                 continue
             if held.is_prepare:
                 leaves_at = self._leaves_at[call] = known.get(call, (now + call.deadline) / 2)
-                if now >= leaves_at and ahead.forbid(held.shared, held.exclusive):
-                    call.fail(TxnConflict("too many transactions wait for a key of this one"))
+                if now >= leaves_at and (claimed := ahead.forbid(held.shared, held.exclusive)):
+                    conflict = TxnConflict("too many transactions wait for a key of this one")
+                    call.fail(naming(conflict, min(claimed)))
                     continue
             ahead.add(held)
 
@@ -209,3 +209,13 @@ class TxnWaiters:
         for held in kept:
             self._claims.add(held)
         self._byte_count = sum(len(held.call.command) for held in kept)
+
+
+def _locked_key(call: Call, intents: Intents) -> bytes | None:
+    """A key of the call that a transaction holds. Keys in a range are left out, since some may be hidden from
+    the caller."""
+    if type(call) is WriteCall:
+        read, written = keys_of(commands.decode(call.command)[1])
+    else:
+        read, written = {*call.query.conflicting_keys(())} if type(call) is ReadCall else set(), set()
+    return min((key for key in read | written if intents.is_blocked({key}, {key} & written)), default=None)

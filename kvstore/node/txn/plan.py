@@ -32,6 +32,14 @@ class TxnPart:
     def is_pure(self) -> bool:
         return all(isinstance(op, Get) for branch in self.branches for op in branch)
 
+    @property
+    def read_keys(self) -> list[bytes]:
+        return [*(compare.key for compare in self.compares), *self.got(True), *self.got(False)]
+
+    def got(self, branch: bool) -> list[bytes]:
+        """The keys of a branch's gets."""
+        return [op.key for op in self.branches[branch] if isinstance(op, Get)]
+
 
 class TxnPlan:
     """`counts` holds the lengths of the else-branch and the then-branch."""
@@ -41,6 +49,8 @@ class TxnPlan:
         self.shard_map = shard_map
         self.parts: dict[ShardId, TxnPart] = defaultdict(TxnPart)
         self.counts = [0, 0]
+        self.written_keys: list[bytes] = []
+        """The keys that either branch writes, without those of queues."""
 
     @property
     def shards(self) -> list[ShardId]:
@@ -49,8 +59,11 @@ class TxnPlan:
     @property
     def is_exempt(self) -> bool:
         """Whether it passes the write queues, because it only reads or acknowledges a job."""
-        ops = (op for part in self.parts.values() for op in part.branches[True])
-        return self.is_pure or any(isinstance(op, Complete) for op in ops)
+        return self.is_pure or self.acknowledges
+
+    @property
+    def acknowledges(self) -> bool:
+        return any(isinstance(op, Complete) for part in self.parts.values() for op in part.branches[True])
 
     def add_compare(self, shard: ShardId, compare: Compare) -> None:
         self.parts[shard].compares.append(compare)

@@ -1,0 +1,206 @@
+"""Answers two kinds of transactions without log entries and without locks.
+
+**One that only reads.** A *round* asks all its shards at once. Each query is linearizable, and waits for the
+prepared transactions that write its keys. Before the round, this node knows a revision that each shard has
+passed. If no key has changed after that revision, the round shows the state at its own beginning: all that it
+shows was committed by then, and it has waited for every transaction that had all its votes by then. Otherwise
+the round is *spoiled*, and the next one starts from the revisions that it has found.
+
+**One that cannot succeed.** It has no else-branch, and wants a key at a revision that the key has left. That
+stays true for ever, so a replica of any age can show it. The same replica must show that no earlier try of
+the request was applied, which would have stored its result together with its change of the key.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from kvstore import levels
+from kvstore.base.runtime.promises import gather
+from kvstore.errors import Fatal, KvError
+from kvstore.node.replication.routing.router import Router
+from kvstore.node.txn.outcome import CommittedTxn, joined
+from kvstore.node.txn.plan import TxnPart, TxnPlan
+from kvstore.reserved import is_queue_key
+from kvstore.store.kv.ops import Item
+from kvstore.store.ops import Packed
+from kvstore.store.request_identity import RequestIdentity
+from kvstore.store.results import OK
+from kvstore.store.txn.compares import holds_for
+from kvstore.store.txn.ops import OPERATORS, REVISION, VALUE, TxnResult
+from kvstore.store.txn.queries import Overtaken, ReadKeys
+from kvstore.types import ShardId
+
+ROUNDS_MAX: Final = 3
+"""After this many spoiled rounds a transaction reads under locks, so that it cannot starve."""
+
+type Revisions = Mapping[ShardId, int]
+
+
+class UnloggedTxns:
+    def __init__(self, router: Router) -> None:
+        self._router = router
+        self._answered: dict[ShardId, int] = {}
+        """The revision in each shard's latest answer to a transaction."""
+
+    @property
+    def _is_allowed(self) -> bool:
+        return self._router.level >= levels.UNLOGGED_TXNS
+
+    def note(self, revisions: Revisions) -> None:
+        self._answered.update(revisions)
+
+    def _passed(self, plan: TxnPlan) -> dict[ShardId, int]:
+        """A revision that each shard of the plan is known to have passed."""
+        passed = {shard: self._answered.get(shard, 0) for shard in plan.shards}
+        for shard in passed:
+            if (replica := self._router.local(shard)) is not None:
+                passed[shard] = max(passed[shard], replica.machine.revision)
+        return passed
+
+    # ---- transactions that only read -------------------------------------------------------------
+
+    async def read(self, plan: TxnPlan, deadline: float) -> CommittedTxn | None:
+        """Run a plan that only reads. None means that it must use the log. Raises: the router's errors."""
+        if not self._may_read(plan):
+            return None
+        for _ in range(ROUNDS_MAX):
+            # One shard's answer is one state by itself.
+            since = self._passed(plan) if len(plan.parts) > 1 else {}
+            done = await self._round(plan, since, deadline)
+            if not isinstance(done, _Spoiled):
+                return done
+        return None
+
+    async def read_as_of(self, plan: TxnPlan, as_of: Revisions, deadline: float) -> CommittedTxn:
+        """Read the keys at the moment of the earlier read that gave `as_of`. The transaction does not succeed
+        unless they are known to be unchanged since. Raises: the router's errors."""
+        if self._may_read(plan) and as_of.keys() >= plan.parts.keys():
+            done = await self._round(plan, as_of, deadline)
+            if isinstance(done, CommittedTxn):
+                return done
+        return CommittedTxn(False, [], {}, {})
+
+    def _may_read(self, plan: TxnPlan) -> bool:
+        # Transactions change the keys of queues without locking them.
+        keys = (key for part in plan.parts.values() for key in part.read_keys)
+        return self._is_allowed and not any(map(is_queue_key, keys))
+
+    async def _round(
+        self, plan: TxnPlan, since: Revisions, deadline: float
+    ) -> CommittedTxn | _Spoiled | None:
+        queries = {shard: _query_of(plan.parts[shard], since.get(shard)) for shard in plan.shards}
+        answers = await gather(self._router.read(*each, "linearizable", deadline) for each in queries.items())
+        items: dict[bytes, Packed | None] = {}
+        revisions, clocks, is_unchanged = {}, {}, True
+        for (shard, query), answer in zip(queries.items(), answers, strict=True):
+            if (found := answer.value) is None:
+                return None
+            items.update(zip((*query.whole, *query.bare), found.items, strict=True))
+            revisions[shard], clocks[shard] = found.revision, answer.clock_ms
+            is_unchanged &= found.is_unchanged
+        self.note(revisions)
+        failed = _failed_among(plan, items)
+        if failed and not plan.counts[False]:
+            # One false compare is the whole result, so the other keys may be of any moment.
+            return CommittedTxn(False, [], revisions, clocks, failed=failed)
+        if not is_unchanged:
+            return _Spoiled()
+        results = {
+            shard: TxnResult(
+                OK, revisions[shard], [[OK, items[key]] for key in part.got(not failed)], not failed
+            )
+            for shard, part in plan.parts.items()
+        }
+        return joined(plan, results, clocks, replayed=False)._replace(failed=failed, as_of=since or revisions)
+
+    # ---- commits that cannot succeed -------------------------------------------------------------
+
+    def refute_here(self, plan: TxnPlan, identity: RequestIdentity | None) -> CommittedTxn | None:
+        """Return the result of the plan, if this node's replicas show that it cannot succeed."""
+        failed: list[bytes] = []
+        clocks = {}
+        for shard, query in self._refutations(plan, identity).items():
+            replica = self._router.local(shard)
+            # A replica without a leader may have a history that a recovery has replaced.
+            if replica is None or replica.core.leader is None or replica.leaves_reads_to_leader:
+                continue
+            try:
+                with suppress(KvError):
+                    failed += replica.machine.query(query)
+            except Fatal as error:
+                replica.read_failed(error)
+            clocks[shard] = replica.known_clock_ms
+        return self._refuted(plan, failed, clocks)
+
+    async def refute(
+        self, plan: TxnPlan, identity: RequestIdentity | None, deadline: float
+    ) -> CommittedTxn | None:
+        """Like `refute_here`, but by the shards' newest state."""
+        return self._refuted(plan, *await self._ask(self._refutations(plan, identity), deadline))
+
+    async def failed_keys(self, plan: TxnPlan, deadline: float) -> Sequence[bytes]:
+        """Find keys that were in the way of a plan whose compares have failed in the log."""
+        if not self._is_allowed or plan.counts[False]:
+            return ()
+        compared = {compare.key for part in plan.parts.values() for compare in part.compares}
+        if len(compared) == 1:
+            return [*compared]
+        wanted = {shard: _wanted_revisions(part) for shard, part in plan.parts.items()}
+        queries = {shard: Overtaken(each, None) for shard, each in wanted.items() if each}
+        failed, _ = await self._ask(queries, deadline)
+        return failed
+
+    def _refutations(self, plan: TxnPlan, identity: RequestIdentity | None) -> dict[ShardId, Overtaken]:
+        # The loss of a job is reported even if the compares fail.
+        if not self._is_allowed or plan.counts[False] or plan.acknowledges:
+            return {}
+        # An absent key may be absent again, also for an earlier try that is still on its way.
+        wanted = {
+            shard: [(key, revision) for key, revision in _wanted_revisions(part) if revision]
+            for shard, part in plan.parts.items()
+        }
+        return {shard: Overtaken(each, identity) for shard, each in wanted.items() if each}
+
+    async def _ask(
+        self, queries: Mapping[ShardId, Overtaken], deadline: float
+    ) -> tuple[list[bytes], dict[ShardId, int]]:
+        """Return the overtaken keys and the shards' clocks. A shard that does not answer lists no key."""
+        reads = {
+            shard: self._router.read(shard, each, "linearizable", deadline) for shard, each in queries.items()
+        }
+        failed: list[bytes] = []
+        clocks = {}
+        for shard, read in reads.items():
+            with suppress(KvError):
+                answer = await read
+                failed += answer.value
+                clocks[shard] = answer.clock_ms
+        return failed, clocks
+
+    def _refuted(self, plan: TxnPlan, failed: list[bytes], clocks: Revisions) -> CommittedTxn | None:
+        return CommittedTxn(False, [], self._passed(plan), clocks, failed=failed) if failed else None
+
+
+class _Spoiled:
+    """A round in which a key has changed."""
+
+
+def _query_of(part: TxnPart, since: int | None) -> ReadKeys:
+    valued = (compare.key for compare in part.compares if compare.field == VALUE)
+    whole = dict.fromkeys((*part.got(True), *part.got(False), *valued))
+    return ReadKeys([*whole], [key for key in dict.fromkeys(part.read_keys) if key not in whole], since)
+
+
+def _failed_among(plan: TxnPlan, items: Mapping[bytes, Packed | None]) -> list[bytes]:
+    return [
+        key
+        for part in plan.parts.values()
+        for key, *test in part.compares
+        if not holds_for(None if (item := items[key]) is None else Item(*item), *test)
+    ]
+
+
+def _wanted_revisions(part: TxnPart) -> list[tuple[bytes, int]]:
+    equals = OPERATORS["eq"]
+    return [(key, operand) for key, *test, operand in part.compares if test == [REVISION, equals]]
