@@ -167,15 +167,20 @@ def _etcd_status(address: str, tls: Certificates | None) -> Any:
 
 @contextmanager
 def our_cluster(
-    shards: int, source: Path, directory: Path, etcd: bool = False, tls: Certificates | None = None
+    shards: int,
+    source: Path,
+    directory: Path,
+    etcd: bool = False,
+    tls: Certificates | None = None,
+    nodes: int = 3,
 ) -> Iterator[Running]:
-    """Three nodes with default settings. Requests go to the leader; with many shards, to any node."""
+    """Nodes with default settings. Requests go to the leader; with many shards, to any node."""
     settings = {}
     if tls:
         stem = tls.directory / "{node}"
         files = {"certificate": f"{stem}.crt", "key": f"{stem}.key", "ca": tls.ca}
         settings["tls"] = {"client": files, "peer": files}
-    with LocalCluster(directory, shards=shards, settings=settings, etcd=etcd) as cluster:
+    with LocalCluster(directory, nodes, shards, settings, etcd=etcd) as cluster:
         if tls:
             cluster.tls = ssl.create_default_context(cafile=tls.ca)
             for name in cluster.names:
