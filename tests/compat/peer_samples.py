@@ -53,6 +53,7 @@ from kvstore.wire.snapshot_messages import (
     SnapshotManifest,
     SnapshotManifestRequest,
 )
+from kvstore.wire.turn_messages import ForwardTurn, TurnRequest
 
 A, B = ReplicaId("n1/1"), ReplicaId("n2/3")
 N1, N2 = NodeId("n1"), NodeId("n2")
@@ -178,6 +179,7 @@ SAMPLES: list[peer.PeerMessage] = [
     ),
     peer.PredictedClock(SHARD, Term(7), 1_800_000, True),
     peer.WithdrawWrite(77),
+    ForwardTurn(78, ShardId(3), TurnRequest("ann", "t1", [b"a", b"b"], 500, True), 700),
     peer.MetricsRequest(7),
     peer.MetricsReply(7, b'kv_keys{node="n1+2"} 1.0\n'),
 ]

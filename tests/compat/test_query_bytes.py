@@ -72,6 +72,7 @@ from kvstore.store.stream.queries import ChangedLeases, Commits, CommitsAfter, H
 from kvstore.store.stream.rows import ChangedRows, VersionedRows
 from kvstore.store.stream.timelines import FindTimeline
 from kvstore.store.switchover.ops import FindSwitchover
+from kvstore.store.txn.queries import Overtaken, ReadKeys
 from tests.support.packed_queries import ask_packed, encoded_answer
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import Tablet
@@ -130,6 +131,11 @@ SENT = [
     (EtcdState(), ("etcd_state",)),
     (Txns(b"", 5), ("txns", b"", 5)),
     (Written(1), ("written", 1)),
+    (ReadKeys([b"k"], [b"x"], 1), ("txn_keys", [b"k"], [b"x"], 1)),
+    (
+        Overtaken([(b"k", 0)], IDENTITY),
+        ("txn_overtaken", [(b"k", 0)], msgspec.structs.astuple(IDENTITY)),
+    ),
     (Commits(None), ("commits", None)),
     (CommitsAfter(Place(1, 2)), ("commits_after", (1, 2))),
     (RangeCommits(b"a", None, {}, Place(1, 2)), ("range_commits", b"a", None, {}, (1, 2))),

@@ -8,8 +8,9 @@ import pytest
 from kvstore.client import Conflict, InvalidArgument, NotANumber, TxnConflict, Unavailable, op, when
 from kvstore.client.item import Item
 from kvstore.client.results import IncrResult, PutResult
-from kvstore.client.transactions import Committed, OptimisticTxn, Runs, commit, read_all
+from kvstore.client.transactions import Committed, OptimisticTxn, Runs, attempt, commit, read_all
 from kvstore.client.transport.plan import Kind
+from kvstore.client.turn import Turn
 from tests.support.client_script import Script, known_core
 
 
@@ -99,15 +100,18 @@ def test_an_optimistic_transaction_compares_what_it_has_read_and_writes_the_rest
     txn.put("a", "2")
     txn.put("a", "3")
     txn.delete("c")
-    call = txn._call()
-    assert call is not None
-    assert body_of(Script(known_core(), call)) == {
+    script = Script(known_core(), attempt(txn._reads, [*txn._writes.values()]))
+    assert body_of(script) == {
         "if": [{"key": b"a", "revision": {"eq": 7}}, {"key": b"b", "revision": {"eq": 0}}],
         "then": [{"op": "put", "key": b"a", "value": b"3"}, {"op": "delete", "key": b"c"}],
         "else": [],
     }
-    with pytest.raises(Conflict):
-        txn._settle(Committed(False, (), {}))
+    script.reply(200, {"succeeded": False, "results": [], "revisions": {}, "failed": [1]})
+    assert (script.result.done.succeeded, script.result.failed) == (False, [b"b"])
+
+
+def test_rivals_go_to_the_leader_of_the_lowest_key_that_they_write() -> None:
+    assert commit([when("a").exists()], [op.put("c", "1"), op.put("b", "1")], []).key == b"b"
 
 
 def test_a_transaction_reads_what_it_has_written() -> None:
@@ -119,24 +123,19 @@ def test_a_transaction_reads_what_it_has_written() -> None:
     assert txn._known(b"c") is None
 
 
-def test_a_single_read_needs_no_commit_but_two_reads_do() -> None:
-    txn = OptimisticTxn()
-    assert txn._call() is None
-    txn._remember(b"a", None)
-    assert txn._call() is None, "one read is consistent with itself"
-    txn._remember(b"b", None)
-    assert txn._call() is not None
+def runs_until(deadline: float) -> Runs:
+    return Runs(deadline, Turn({}, print, "id", 0.0, deadline))
 
 
 def test_pauses_between_runs_grow_and_end() -> None:
-    runs = Runs(1000.0)
+    runs = runs_until(1000.0)
     pauses = [runs.pause_s(Conflict("met"), 0.0, 1.0) for _ in range(30)]
     assert pauses == sorted(pauses)
     assert pauses[-1] <= 0.5
 
 
 def test_a_transaction_is_not_run_again_without_the_time_that_a_run_takes() -> None:
-    runs = Runs(10.0)
+    runs = runs_until(10.0)
     runs.begin(0.0)
     assert runs.pause_s(Conflict("first"), 4.0, 0.0) == 0.0
     runs.begin(4.0)
@@ -147,7 +146,7 @@ def test_a_transaction_is_not_run_again_without_the_time_that_a_run_takes() -> N
 
 
 def test_a_run_that_the_deadline_ends_reports_the_conflicts_that_led_there() -> None:
-    runs, late = Runs(10.0), Unavailable("there was no time left to send it")
+    runs, late = runs_until(10.0), Unavailable("there was no time left to send it")
     runs.check_refusal(late, 10.0)
     runs.pause_s(Conflict("met"), 1.0, 0.0)
     runs.check_refusal(late, 5.0)

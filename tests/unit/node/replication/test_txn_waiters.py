@@ -95,26 +95,27 @@ def test_deadline_is_a_conflict_that_may_be_tried_again(intents: Intents) -> Non
     waiting, caller = TxnWaiters(), Caller()
     waiting.hold_write(put(b"a", caller, deadline=2.0))
     waiting.hold_read(get(b"a", Caller()), frozenset((b"t",)))
-    waiting.expire(1.9)
+    waiting.expire(1.9, intents)
     assert caller.answers == []
-    waiting.expire(2.0)
+    waiting.expire(2.0, intents)
     assert isinstance(caller.error, TxnConflict)
     assert caller.error.retryable
+    assert caller.error.fields["key"] == b"a"
     assert len(waiting) == 1
 
 
 def test_forwarded_call_gives_up_early_enough_for_its_answer_to_arrive(intents: Intents) -> None:
     waiting, caller = TxnWaiters(), Caller()
     waiting.hold_write(put(b"a", caller, deadline=2.0, is_forwarded=True))
-    waiting.expire(2.0 - held.EARLY_S)
+    waiting.expire(2.0 - held.EARLY_S, intents)
     assert isinstance(caller.error, TxnConflict)
 
 
-def test_a_call_that_was_answered_elsewhere_is_forgotten() -> None:
+def test_a_call_that_was_answered_elsewhere_is_forgotten(intents: Intents) -> None:
     waiting, call = TxnWaiters(), put(b"a", Caller())
     waiting.hold_write(call)
     call.finish(None)
-    waiting.expire(0.0)
+    waiting.expire(0.0, intents)
     assert len(waiting) == 0
     waiting.hold_write(call)
     assert len(waiting) == 0
@@ -188,14 +189,14 @@ def test_claims_go_with_the_writes_that_made_them(intents: Intents) -> None:
     assert not waiting.must_yield(prepare(b"b", Caller(), waits=False))
 
 
-def test_only_a_prepare_behind_others_leaves_after_half_its_time() -> None:
+def test_only_a_prepare_behind_others_leaves_after_half_its_time(intents: Intents) -> None:
     waiting, late = TxnWaiters(), Caller()
     first, plain = prepare(b"a", Caller(), waits=True), put(b"a", Caller())
     for call in (first, prepare(b"a", late, waits=True), plain):
         waiting.hold_write(call)
-    waiting.expire(0.0)
-    waiting.expire(0.49 * first.deadline)
+    waiting.expire(0.0, intents)
+    waiting.expire(0.49 * first.deadline, intents)
     assert len(waiting) == 3
-    waiting.expire(0.5 * first.deadline)
+    waiting.expire(0.5 * first.deadline, intents)
     assert list(waiting) == [first, plain]
     assert late.error.code == "conflict"
