@@ -22,7 +22,7 @@ ATTEMPT_S = 4.0
 
 BACKOFF_S = (0.02, 0.12)
 
-Piece = tuple[str, str, dict[str, Any] | None]
+type Piece = tuple[str, str, dict[str, Any] | None]
 """Kind, key and argument of one operation of a batch."""
 
 

@@ -11,8 +11,8 @@ from chaos.history import Outcome
 STORED_PREFIX = "_etcd/{etcd}/"
 """Where etcd's keys lie among the store's."""
 
-Json = dict[str, Any]
-Calls = Generator[tuple[str, Json], Json, tuple[Outcome, Any]]
+type Json = dict[str, Any]
+type Calls = Generator[tuple[str, Json], Json, tuple[Outcome, Any]]
 """Yields a method's name and its request, and is sent the response. Returns the outcome and the result."""
 
 _REFUSALS = (

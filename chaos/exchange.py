@@ -7,9 +7,7 @@ decides whether to retry.
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from typing import NamedTuple, TypeVar
-
-_Answer = TypeVar("_Answer")
+from typing import NamedTuple
 
 
 class Reply(NamedTuple):
@@ -49,9 +47,9 @@ class Connection:
             self.close()
         return reply
 
-    async def exchange(
-        self, request: bytes, read: Callable[[asyncio.StreamReader], Awaitable[_Answer]], timeout_s: float
-    ) -> _Answer:
+    async def exchange[Answer](
+        self, request: bytes, read: Callable[[asyncio.StreamReader], Awaitable[Answer]], timeout_s: float
+    ) -> Answer:
         """Send a request of any protocol once, and return what `read` gives. Raises NotSent or Lost."""
         deadline = asyncio.get_running_loop().time() + timeout_s
         try:

@@ -24,7 +24,7 @@ from typing import IO, Any, Literal
 
 import msgspec
 
-Outcome = Literal["ok", "conflict", "refused", "unknown"]
+type Outcome = Literal["ok", "conflict", "refused", "unknown"]
 """ok: took effect and answered. conflict: a precondition failed (`result` may have `current_revision`).
 refused: certainly had no effect. unknown: may take effect at any time after `invoked`, or never.
 """

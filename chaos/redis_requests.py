@@ -10,8 +10,8 @@ STORED_PREFIX = "_redis/{db0}/"
 """Where database 0 lies among the store's keys."""
 BLOCK_S = 0.2
 
-Command = tuple[str, ...]
-Calls = Generator[list[Command], Any, tuple[Outcome, Any]]
+type Command = tuple[str, ...]
+type Calls = Generator[list[Command], Any, tuple[Outcome, Any]]
 """Yields pipelines for one connection, and is sent the last reply of each, in RESP2 with strings as text.
 Returns the outcome and the result."""
 

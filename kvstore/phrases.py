@@ -48,7 +48,9 @@ _LIMIT: Final = (
     r"|timeouts\.request_s)|((?:key|value)_bytes_max)|no setting raises|the limit is \d|its limit of \d)"
 )
 
-RedisErrorKind = Literal["timed_out", "unknown", "partly_flushed", "quota", "reply_too_large", "too_large"]
+type RedisErrorKind = Literal[
+    "timed_out", "unknown", "partly_flushed", "quota", "reply_too_large", "too_large"
+]
 _KINDS: Final[dict[RedisErrorKind, str]] = {
     "timed_out": f"{OUTCOME_UNKNOWN}: .* {PAST_DEADLINE}",
     "unknown": OUTCOME_UNKNOWN,

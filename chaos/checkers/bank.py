@@ -35,7 +35,7 @@ KINDS = frozenset({"open", "transfer", "snapshot", "receipt"})
 SPANNING_MIN = 0.9
 """Minimum share of transfers that must span shards with different leaders for the run to be conclusive."""
 
-Items = dict[str, list[int]]
+type Items = dict[str, list[int]]
 
 
 def check_bank(history: Iterable[Operation]) -> list[str]:

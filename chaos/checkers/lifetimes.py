@@ -48,7 +48,7 @@ class TrackedKey:
     """A read has found the key absent."""
 
 
-Ahead = Callable[[float], float]
+type Ahead = Callable[[float], float]
 """Maps a time to the seconds that the shard clocks may be ahead by then, in addition to drift."""
 
 

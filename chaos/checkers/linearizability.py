@@ -26,9 +26,9 @@ from chaos.checkers.model import EMPTY, Atom, Cell, Does, Is, Need, change, obse
 from chaos.checkers.partitions import Partition, Step, partitions
 from chaos.history import Operation
 
-State = tuple[Cell, ...]
-Used = tuple[int, ...]
-Configurations = dict[tuple[State, int], list[Used]]
+type State = tuple[Cell, ...]
+type Used = tuple[int, ...]
+type Configurations = dict[tuple[State, int], list[Used]]
 
 EXPANSIONS_MAX = 3_000_000
 

@@ -19,7 +19,7 @@ from chaos.history import Operation
 KINDS = frozenset({"put", "get", "delete", "incr", "cas", "scan", "txn"})
 """Kinds of operations that the checker knows."""
 
-Cell = tuple[str | None, int, bool]
+type Cell = tuple[str | None, int, bool]
 EMPTY: Cell = (None, 0, True)
 
 
@@ -75,7 +75,7 @@ class Atom(NamedTuple):
     effect: Effect
 
 
-Variant = tuple[Atom, ...]
+type Variant = tuple[Atom, ...]
 """One way in which an operation may have happened: its atoms, in order."""
 
 ANY = Need(Is.ANY)

@@ -18,7 +18,7 @@ from chaos.history import Operation
 GAP = "gap"
 _GONE = ("delete", "expire")
 
-Event = Sequence[Any]
+type Event = Sequence[Any]
 
 
 def check_watches(history: Iterable[Operation]) -> list[str]:

@@ -25,7 +25,7 @@ ASK_S = 4.0
 """How long a change is requested in one turn. Another fault may keep it from being accepted."""
 ASK_AGAIN_S = 0.3
 
-Change = dict[str, int]
+type Change = dict[str, int]
 """New values for fields of `GET /v1/cluster`."""
 
 

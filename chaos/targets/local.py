@@ -47,7 +47,7 @@ PROJECT = Path(__file__).resolve().parent.parent.parent
 
 MUTANTS = PROJECT / "chaos" / "mutants"
 
-Settings = Mapping[str, Any]
+type Settings = Mapping[str, Any]
 
 
 class LocalCluster(Cluster):

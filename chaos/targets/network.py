@@ -21,7 +21,7 @@ from chaos.targets.local import PROJECT, LocalCluster
 
 CLIENT = "10.77.0.254"
 
-Links = dict[tuple[str, str], dict[str, Any]]
+type Links = dict[tuple[str, str], dict[str, Any]]
 """The rule for each (sender, receiver) pair of node names; see `Rule` in `switch.py`."""
 
 

@@ -8,7 +8,7 @@ from chaos.exchange import Reply
 from chaos.history import Operation
 from chaos.workloads.base import FinalRead, Workload, reader
 
-Step = dict[str, Any]
+type Step = dict[str, Any]
 
 
 class Append(Workload):

@@ -16,9 +16,9 @@ from chaos.callers import Caller
 from chaos.history import Operation
 from chaos.workloads.keys import Keys
 
-FinalRead = Callable[[Caller], Awaitable[object]]
+type FinalRead = Callable[[Caller], Awaitable[object]]
 
-IsOver = Callable[[], bool]
+type IsOver = Callable[[], bool]
 
 READER_PAUSE_S = 0.005
 

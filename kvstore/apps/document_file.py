@@ -23,8 +23,8 @@ BYTES_MAX: Final = 256 << 20
 
 log = logging.getLogger(__name__)
 
-FilePath = str | os.PathLike[str]
-Stored = dict[str, tuple[msgspec.Raw, int]]
+type FilePath = str | os.PathLike[str]
+type Stored = dict[str, tuple[msgspec.Raw, int]]
 """The JSON and the revision of each document, by name."""
 
 

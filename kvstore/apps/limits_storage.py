@@ -49,7 +49,7 @@ PROBED: Final = "probe"
 """The key that a health check reads."""
 NO_RESET: Final = "the cluster's counters can only be cleared by key, not all at once"
 
-Fields = Mapping[str, Any]
+type Fields = Mapping[str, Any]
 
 
 # Requests.

@@ -29,8 +29,8 @@ class Trouble(NamedTuple):
     text: str
 
 
-Event = Copied | Note | Notice | Trouble
-OnEvent = Callable[[Event], None]
+type Event = Copied | Note | Notice | Trouble
+type OnEvent = Callable[[Event], None]
 """The callback that receives the events. It may be called from any thread."""
 
 

@@ -8,7 +8,7 @@ and the last cut, so that a listing need not read the file. `docs/internals/data
 import struct
 from collections.abc import Iterator
 from io import BytesIO
-from typing import IO, Any, Final, NamedTuple, TypeVar
+from typing import IO, Any, Final, NamedTuple
 
 import msgspec
 
@@ -21,7 +21,6 @@ GAP_MS_MAX: Final = 10_000
 """`restore --at` uses the last cut before the given time only if the cut is at most this much older. Two cuts
 that are further apart leave a gap: times that cannot be restored."""
 _TIMES: Final = struct.Struct(">QQ")
-_Decoded = TypeVar("_Decoded")
 
 
 class Span(NamedTuple):
@@ -114,7 +113,7 @@ class Reader:
         for _ in self.items():
             pass
 
-    def _content(self, block: blocks.Block, index: int, kind: type[_Decoded]) -> _Decoded:
+    def _content[Decoded](self, block: blocks.Block, index: int, kind: type[Decoded]) -> Decoded:
         rows: Any = block.rows
         if len(rows) != 1 or len(rows[0]) != 2 or rows[0][0] != index:
             raise Corrupt(f"{self._name}: the block at byte {self.at if index else 0} does not belong there")

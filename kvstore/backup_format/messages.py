@@ -6,8 +6,8 @@ import msgspec
 
 CHANGE_READER_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 
-Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 2)]
-Revisions = Annotated[list[Number], msgspec.Meta(max_length=1024)]
+type Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 2)]
+type Revisions = Annotated[list[Number], msgspec.Meta(max_length=1024)]
 """A list of revisions like `ShardCut.ahead`. Each belongs to a recent commit that a replica still has in
 memory. A replica remembers at most 1024 commits, so the list cannot be longer."""
 

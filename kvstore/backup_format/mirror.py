@@ -21,7 +21,7 @@ _KEY: Final = 0
 _LEASE: Final = 1
 """The tags of the rows in `store/standby/ops.py`."""
 
-Step = dict[str, Any]
+type Step = dict[str, Any]
 
 
 def position_of(packed: bytes) -> Position:

@@ -8,7 +8,7 @@ the consumer. The reader holds a few pages at a time, and a few numbers for each
 import hashlib
 import math
 from collections.abc import Callable, Generator, Iterable
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 import msgspec
@@ -57,9 +57,7 @@ PAGES_AT_ONCE: Final = 8
 """How many pages are requested in parallel. Reading the shards one by one would add a round trip for each
 shard to the reader's lag."""
 
-Answer = TypeVar("Answer")
-Body = TypeVar("Body", bound=CutRequest)
-_Unread = tuple[ShardCut, int, Body]
+type _Unread[Body: CutRequest] = tuple[ShardCut, int, Body]
 """A page that is still to be read, as (the shard's entry in the cut, the id of the shard to ask, the
 request). If the shard has split since the cut, the shard to ask is one of its children."""
 
@@ -78,8 +76,8 @@ class Wait(NamedTuple):
     """The error that caused this wait before a retry. None for the ordinary pause between two cuts."""
 
 
-Outcomes = list[bytes | KvError]
-Steps = Generator[list[Request] | Wait | Item, Outcomes | None, Answer]
+type Outcomes = list[bytes | KvError]
+type Steps[Answer] = Generator[list[Request] | Wait | Item, Outcomes | None, Answer]
 
 
 class _RecordsPage(msgspec.Struct):

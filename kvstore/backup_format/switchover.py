@@ -9,9 +9,9 @@ from msgspec import Meta
 from kvstore.backup_format.changes import Position, ShardPosition
 from kvstore.placement.hashing import SHARDS_MAX
 
-_ClusterId = Annotated[str, Meta(pattern=r"\A[0-9a-f]{1,64}\Z")]
-_Count = Annotated[int, Meta(ge=0, le=1 << 62)]
-Ends = Annotated[list[tuple[_Count, _Count, _Count]], Meta(max_length=SHARDS_MAX)]
+type _ClusterId = Annotated[str, Meta(pattern=r"\A[0-9a-f]{1,64}\Z")]
+type _Count = Annotated[int, Meta(ge=0, le=1 << 62)]
+type Ends = Annotated[list[tuple[_Count, _Count, _Count]], Meta(max_length=SHARDS_MAX)]
 """The final position of each shard of the closed source, as (shard, revision, log index). The shard's data
 does not change after that position."""
 

@@ -13,8 +13,8 @@ STAGE: Final = b"kvstore:undo:"
 """The prefix of a *stage*: a temporary Redis key that collects the members of a large collection until all
 parts have arrived."""
 
-Outcome = Literal["written", "raced", "lease_ended", "too_large", "over_quota"]
-_Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+type Outcome = Literal["written", "raced", "lease_ended", "too_large", "over_quota"]
+type _Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class EtcdChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -24,7 +24,7 @@ _TLS_FILES = (
     ("key", "KVCTL_KEY", "Private key of the client certificate, if it is in a separate file."),
 )
 
-Table = dict[str, tuple[str, str]]
+type Table = dict[str, tuple[str, str]]
 """Maps a command's name to ("module:attribute", one-line help)."""
 
 _SYNONYMS = (("del", "rm", "delete", "remove"), ("ls", "list"), ("put", "set"))

@@ -8,7 +8,7 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -29,8 +29,6 @@ DEFAULT_ENDPOINTS = "127.0.0.1:7401"
 DEFAULT_TIMEOUT_S = 5.0
 DURATION_S_MAX = 1e9
 """About 30 years. Much longer durations would overflow the system's timers."""
-
-_Value = TypeVar("_Value")
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]  # generic from click 8.4 on
@@ -266,7 +264,7 @@ class Settings:
             found = None  # under `watch --exec`, KVCTL_KEY is the changed key, not a file
         return self._from_context().get(name) if found is None else found
 
-    def _given(self, name: str, value: _Value | None) -> _Value | None:
+    def _given[Value](self, name: str, value: Value | None) -> Value | None:
         """Returns `value`, or None if it came from an environment variable that --context overrides."""
         if self.sources.get(name) == f"--{name}" or self.sources.get("context") != "--context":
             return value

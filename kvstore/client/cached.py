@@ -6,7 +6,7 @@ changes, so its writes carry the leader's epoch (see `ApiCall.uses_leader_epoch`
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from kvstore.client import arguments
 from kvstore.client.op import Operation
@@ -18,12 +18,11 @@ from kvstore.reserved import CACHED
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
-T = TypeVar("T")
 
 _WANTS_TOKEN = (("KV-Fill", "1"),)
 
 
-class CachedOperation(Operation[T]):
+class CachedOperation[T](Operation[T]):
     """An operation on a cache entry. It is routed to the shard that would hold the entry if the cache were
     stored as ordinary keys."""
 

@@ -80,7 +80,7 @@ def _ttl_of(reply: Reply) -> float:
 
 # Leases.
 
-Release = ApiCall[bool]
+type Release = ApiCall[bool]
 
 
 class Granted(NamedTuple):
@@ -649,7 +649,9 @@ class HeldClaim:
         return Sleep(min(max(RENEWAL_S_MIN, seconds), self.remaining_s))
 
 
-def _through_outage(core: ClientCore, call: ApiCall[T], event: Event, is_over: Callable[[], bool]) -> Plan[T]:
+def _through_outage[T](
+    core: ClientCore, call: ApiCall[T], event: Event, is_over: Callable[[], bool]
+) -> Plan[T]:
     """Repeat a call for as long as the store is down or closed, unless `is_over`."""
     timeout_s = RELEASE_S_MAX
     while True:

@@ -7,7 +7,7 @@ import logging
 import weakref
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore.base.forks import now_s
 from kvstore.base.interruptions import Latch
@@ -20,7 +20,6 @@ from kvstore.errors import KeyNotFound, KvError, Unavailable
 if TYPE_CHECKING:
     from kvstore.client.item import Item
 
-T = TypeVar("T")
 
 FORK_WAIT_S: Final = 1.0
 """How long the first read in a forked child waits for the cluster, before it uses the parent's value."""
@@ -155,7 +154,7 @@ class BaseLive[T]:
             self._kv._root._driver.followers[start] = None
 
 
-class Live(BaseLive[T]):
+class Live[T](BaseLive[T]):
     """The value of one key, which a thread keeps up to date. Threads and forked children may share it."""
 
     def __init__(self, *arguments: Any) -> None:
@@ -184,7 +183,7 @@ class Live(BaseLive[T]):
             log.warning("the key %r keeps its value from before the fork until the store answers", self._key)
 
 
-class AsyncLive(BaseLive[T]):
+class AsyncLive[T](BaseLive[T]):
     """`Live` for an `AsyncClient`. It has a value after `await`, or inside `async with`."""
 
     _watch: AsyncBackgroundWatch | None = None

@@ -13,7 +13,7 @@ import inspect
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, wraps
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from kvstore.base.signatures import signature_of
 from kvstore.client import arguments, op
@@ -26,7 +26,6 @@ from kvstore.reserved import RESERVED, prefix_end
 if TYPE_CHECKING:
     from kvstore.client.base.client import BaseClient
 
-T = TypeVar("T")
 
 FORWARDED = frozenset(
     {
@@ -146,7 +145,7 @@ def _head_of(key: bytes) -> bytes:
     return next((each for each in _SHOWING if key.startswith(each)), b"")
 
 
-class _Pending(Pending[T]):
+class _Pending[T](Pending[T]):
     __slots__ = ("_shown",)
 
     def __init__(self, namespace: Namespace) -> None:
@@ -157,7 +156,7 @@ class _Pending(Pending[T]):
         super().resolve(self._shown(value))
 
 
-def view_of[C: "BaseClient[Any, Any, Any]"](client: C, prefix: str | bytes) -> C:
+def view_of[C: BaseClient[Any, Any, Any]](client: C, prefix: str | bytes) -> C:
     outer = b"" if client._kvstore_namespace is None else client._kvstore_namespace.prefix
     root = client._root
     kind: type = type(root)

@@ -13,12 +13,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Generator
 from functools import wraps
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from kvstore.base.interruptions import Latch
 
-R = TypeVar("R")
-Steps = Generator[Any, Any, R]
+type Steps[R] = Generator[Any, Any, R]
 
 
 def run[R](steps: Steps[R]) -> R:

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.base.forks import now_s
 from kvstore.client.live import AsyncLive, Live
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from kvstore.client.item import Item
     from kvstore.client.results import PutResult
 
-T = TypeVar("T")
 
 JSON: Final = "application/json"
 
@@ -92,7 +91,7 @@ class BaseTyped[T]:
         return self._kv, codec.key_bytes(key), self._codec, default, on_change
 
 
-class Typed(BaseTyped[T]):
+class Typed[T](BaseTyped[T]):
     """Reads and writes keys as objects of one type. `Client.typed` returns it."""
 
     def get(self, key: str | bytes, *, timeout: Duration | None = None) -> T | None:
@@ -152,7 +151,7 @@ class Typed(BaseTyped[T]):
         return Live(*self._live_arguments(key, default, on_change))
 
 
-class AsyncTyped(BaseTyped[T]):
+class AsyncTyped[T](BaseTyped[T]):
     """`Typed` for an `AsyncClient`."""
 
     async def get(self, key: str | bytes, *, timeout: Duration | None = None) -> T | None:

@@ -18,7 +18,7 @@ import msgspec
 _IDS: Final = ("id", "_id", "Id", "ID")
 _EMPTY: Final = (b"null", b'""', b"[]", b"{}")
 
-Place = tuple[str | int, ...]
+type Place = tuple[str | int, ...]
 """Where an object is in the enclosing one: the name of a field, and then its index in each array."""
 
 

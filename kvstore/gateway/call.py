@@ -145,11 +145,11 @@ class GatewayCall:
             self.on_gone()
 
 
-Step = Callable[[GatewayCall], Promise[Any] | None]
+type Step = Callable[[GatewayCall], Promise[Any] | None]
 """A step passes a call on by returning None, or a promise that must resolve first. It rejects the call by
 raising a `KvError` or by failing that promise. A step that responds to the call is the last to run."""
 
-OnEnd = Callable[[GatewayCall, BaseException | None], None]
+type OnEnd = Callable[[GatewayCall, BaseException | None], None]
 
 
 def run_steps(steps: Iterator[Step], call: GatewayCall, on_end: OnEnd) -> None:

@@ -9,7 +9,7 @@ from kvstore.base.tls.renewal import ClientFiles
 
 log = logging.getLogger(__name__)
 
-StoreFiles = ClientFiles[tuple[ssl.SSLContext, Dates]]
+type StoreFiles = ClientFiles[tuple[ssl.SSLContext, Dates]]
 
 
 class GatewayCertificates:

@@ -33,7 +33,7 @@ UNDER_WAY: Final = "the voters are being scrubbed"
 UNCONFIRMED: Final = "it is a copy, and too few independent replicas were compared with it"
 """The detail of an intact replica that is no witness, even after this comparison."""
 
-Statuses = Mapping[NodeId, StatusReply]
+type Statuses = Mapping[NodeId, StatusReply]
 
 
 class Flaw(StrEnum):
@@ -58,7 +58,7 @@ class VerifiedReplica(msgspec.Struct, frozen=True):
     detail: str | None = None
 
 
-Verdicts = Mapping[ReplicaId, VerifiedReplica]
+type Verdicts = Mapping[ReplicaId, VerifiedReplica]
 
 
 # ---- by status reports ---------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from kvstore.placement.paths import Move
 from kvstore.placement.ring import Member
 from kvstore.types import META_SHARD, NodeId, ShardId, machine_of
 
-Holders = Mapping[ShardId, Sequence[NodeId]]
+type Holders = Mapping[ShardId, Sequence[NodeId]]
 
 
 class Machines:

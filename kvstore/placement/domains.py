@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from kvstore.placement.ring import Member
 from kvstore.types import NodeId, machine_of
 
-Domains = Mapping[NodeId, str]
+type Domains = Mapping[NodeId, str]
 """The failure domain of each node. An empty mapping restricts nothing."""
 
 

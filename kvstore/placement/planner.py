@@ -45,7 +45,7 @@ from kvstore.placement.vacancies import FULL, Cost, Crowding, Site, Vacancies
 from kvstore.types import META_SHARD, NodeId, ShardId, is_extra
 
 LOAD_FACTOR_MAX = Fraction(5, 4)
-Placement = dict[ShardId, tuple[NodeId, ...]]
+type Placement = dict[ShardId, tuple[NodeId, ...]]
 
 
 def plan_placement(

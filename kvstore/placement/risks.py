@@ -9,8 +9,8 @@ from kvstore.placement.ring import Member
 from kvstore.types import NodeId, ShardId, shard_name
 
 SHARDS_SHOWN = 5
-Kind = Literal["zone", "machine"]
-Voters = Mapping[ShardId, Collection[NodeId]]
+type Kind = Literal["zone", "machine"]
+type Voters = Mapping[ShardId, Collection[NodeId]]
 
 
 class Risk(NamedTuple):

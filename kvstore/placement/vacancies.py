@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
-Crowding = tuple[int, int]
+type Crowding = tuple[int, int]
 """How many other replicas of a shard are on a node's machine, and how many are in its zone."""
 
 FULL = 3

@@ -52,7 +52,7 @@ FAILED_S: Final = 30.0
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 _SIGNALS: Final = {*_STOP_SIGNALS, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM}
 
-RunNode = Callable[[Config, NodeId, str, Callable[[], None]], int]
+type RunNode = Callable[[Config, NodeId, str, Callable[[], None]], int]
 
 
 @dataclass

@@ -1,7 +1,7 @@
 """What a port knows about a request, and passes to every operation of the service."""
 
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from kvstore.base.reserve import caller_label
 from kvstore.node.meta.access import Credentials
@@ -10,9 +10,7 @@ from kvstore.rules.access.caller import Caller
 from kvstore.store.commands import RequestIdentity
 from kvstore.types import ShardId
 
-T = TypeVar("T")
-
-Done = Callable[[T | None, BaseException | None], None]
+type Done[T] = Callable[[T | None, BaseException | None], None]
 """The callback of an operation. It gets either the result or the error."""
 
 

@@ -21,7 +21,7 @@ MANY_KEYS: Final = 64
 SMALL_BYTES: Final = 1 << 20
 SAMPLE_EVERY: Final = 32
 
-LookUp = Callable[[list[bytes]], list[bytes | None]]
+type LookUp = Callable[[list[bytes]], list[bytes | None]]
 
 
 def read_heads(look_up: LookUp, keys: Sequence[bytes]) -> list[bytes | None]:

@@ -35,7 +35,7 @@ from kvstore.store.write_batch import WriteBatch
 EXPIRED_MAX: Final = 1000
 """Caps the `limit` of an EXPIRE op."""
 
-Handler = Callable[[WriteBatch, int, bytes], bool | Steps[bool]]
+type Handler = Callable[[WriteBatch, int, bytes], bool | Steps[bool]]
 
 
 @applies(ExpireUntil)

@@ -53,7 +53,7 @@ class LeaseChanged(NamedTuple):
     """The lease before the change, or None if the change created it."""
 
 
-Event = Voted | Applied | Aborted | LeaseChanged
+type Event = Voted | Applied | Aborted | LeaseChanged
 
 
 class Commit(NamedTuple):

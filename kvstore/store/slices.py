@@ -12,7 +12,7 @@ stored data that it copies, such as values in results. An entry has at most 8 co
 
 from collections.abc import Generator
 from types import GeneratorType
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 SLICE_WORK: Final = 8192
 """The work of one slice. The unit is a put of a small value without options, which takes about 3 us."""
@@ -22,8 +22,7 @@ SLICE_BYTES: Final = 4 << 20
 """A slice is also used up by reading or replacing this many bytes of stored values."""
 BYTES_PER_WORK: Final = SLICE_BYTES // SLICE_WORK
 
-T = TypeVar("T")
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 """Work that yields wherever it may pause, and returns its result."""
 
 

@@ -37,7 +37,7 @@ _TABLE_AT = _REST_AT + _REST.size
 _PADDING = bytes(SECTOR_BYTES)
 _unpack = ROW.unpack_from
 
-Row = tuple[int, int, int, int, int, int, int, int]
+type Row = tuple[int, int, int, int, int, int, int, int]
 
 
 class Batch(msgspec.Struct, frozen=True, gc=False):

@@ -49,7 +49,7 @@ BLOCK_BYTES: Final = 1 << 20
 
 _first_of, _last_of, _term_of = attrgetter("first"), attrgetter("last"), attrgetter("term")
 
-Lasting = HardStateRecord | SnapshotInstalled | ShardCreated | ShardDestroyed | Quarantined
+type Lasting = HardStateRecord | SnapshotInstalled | ShardCreated | ShardDestroyed | Quarantined
 
 
 class BatchLocation(msgspec.Struct, frozen=True, gc=False):

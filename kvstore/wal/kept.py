@@ -21,7 +21,7 @@ from kvstore.types import LogIndex
 from kvstore.wal.index import Piece
 from kvstore.wal.record import Key
 
-Pieces = Mapping[Key, Sequence[Piece]]
+type Pieces = Mapping[Key, Sequence[Piece]]
 
 _NAME: Final = re.compile(r"kept-(\d{16})\.log")
 _decode: Final = msgspec.msgpack.Decoder(list[tuple[Key, list[Piece]]]).decode

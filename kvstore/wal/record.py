@@ -191,7 +191,7 @@ ReplicaRecord = (
 NodeRecord = ClockRecord | ClockPairs | MarksRecord | Inventory
 Record = ReplicaRecord | NodeRecord
 
-Coded = tuple[int, int, int, int, int, bytes]
+type Coded = tuple[int, int, int, int, int, bytes]
 """kind, shard, incarnation, term, index, payload."""
 
 _encode = msgspec.msgpack.Encoder().encode

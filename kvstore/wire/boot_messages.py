@@ -23,7 +23,7 @@ REMOVED = 3
 
 STAGE_NAMES = ("empty", "proposed", "member", "removed")
 
-Id16 = Annotated[bytes, Meta(min_length=16, max_length=16)]
+type Id16 = Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 
 class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):

@@ -5,7 +5,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-Count = Annotated[int, Meta(ge=0)]
+type Count = Annotated[int, Meta(ge=0)]
 
 
 class CachedGet(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
@@ -40,8 +40,8 @@ class CacheCounts(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False)
     """Asks for the cache's size and statistics on the receiving node."""
 
 
-EntryOp = CachedGet | CachedLookup | CachedPut | CachedFill | CachedDelete
-CacheOp = EntryOp | CacheCounts
+type EntryOp = CachedGet | CachedLookup | CachedPut | CachedFill | CachedDelete
+type CacheOp = EntryOp | CacheCounts
 
 
 class CacheIdentity(msgspec.Struct, frozen=True, array_like=True):

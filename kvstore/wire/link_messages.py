@@ -7,7 +7,7 @@ from msgspec import Meta
 
 from kvstore.types import NodeId
 
-Name = Annotated[NodeId, Meta(min_length=1, max_length=128)]
+type Name = Annotated[NodeId, Meta(min_length=1, max_length=128)]
 
 
 class LaneProbe(msgspec.Struct, frozen=True, array_like=True, tag=130):

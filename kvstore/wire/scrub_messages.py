@@ -8,7 +8,7 @@ from msgspec import Meta
 from kvstore.types import LogIndex, ReplicaId, ShardId
 
 DETAIL_CHARS_MAX = 1024
-Detail = Annotated[str, Meta(max_length=DETAIL_CHARS_MAX)]
+type Detail = Annotated[str, Meta(max_length=DETAIL_CHARS_MAX)]
 
 
 class ScrubRequest(msgspec.Struct, frozen=True, array_like=True, tag=120):

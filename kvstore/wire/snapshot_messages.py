@@ -11,9 +11,9 @@ from kvstore.types import LogIndex, ShardId, Term
 FILE_COUNT_MAX = 65_536
 CHUNK_BYTES_MAX = 8 << 20
 
-Id16 = Annotated[bytes, Meta(min_length=16, max_length=16)]
-Name = Annotated[str, Meta(min_length=1, max_length=255)]
-Crc = Annotated[int, Meta(ge=0, le=0xFFFF_FFFF)]
+type Id16 = Annotated[bytes, Meta(min_length=16, max_length=16)]
+type Name = Annotated[str, Meta(min_length=1, max_length=255)]
+type Crc = Annotated[int, Meta(ge=0, le=0xFFFF_FFFF)]
 
 
 class SnapshotFile(msgspec.Struct, frozen=True, array_like=True):

@@ -15,7 +15,7 @@ from kvstore.types import LogIndex, Term
 
 KEYS = 100_000
 VALUE = b"x" * 64
-Case = tuple[str, list[Entry], int]
+type Case = tuple[str, list[Entry], int]
 
 
 class Log:

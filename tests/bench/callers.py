@@ -50,8 +50,8 @@ class Job(NamedTuple):
 
 # The clients. Each provides a function that is called with a kind of call and a key.
 
-Blocking = Callable[[str, str], object]
-Asynchronous = Callable[[str, str], Awaitable[object]]
+type Blocking = Callable[[str, str], object]
+type Asynchronous = Callable[[str, str], Awaitable[object]]
 
 
 @contextmanager

@@ -51,7 +51,7 @@ WARM_UP_S = 2
 END_S = 5
 FLAP_S = 3
 
-Calls = list[tuple[float, bool]]
+type Calls = list[tuple[float, bool]]
 """The seconds of each call, and whether it succeeded, in the order in which they began."""
 
 

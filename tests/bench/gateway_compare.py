@@ -82,7 +82,7 @@ def main() -> int:
     return 0
 
 
-Running = tuple[subprocess.Popen[bytes], str, list[str]]
+type Running = tuple[subprocess.Popen[bytes], str, list[str]]
 
 
 def start_all(directory: Path, stack: ExitStack) -> dict[str, Running]:

@@ -27,7 +27,7 @@ UPGRADE = b"Upgrade: websocket\r\nConnection: Upgrade\r\n"
 MESSAGE, MASKED_MESSAGE = b"\x82\x40" + bytes(64), b"\x82\xc0" + bytes(68)
 PIECES_S = 0.3
 
-Load = Callable[[int], tuple[int, float]]
+type Load = Callable[[int], tuple[int, float]]
 """Sends traffic to a port. Returns the number of requests or pieces, and their rate."""
 
 

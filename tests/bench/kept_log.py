@@ -35,7 +35,7 @@ WARM_UP_PAIRS = 2
 WAIT_S = 1800
 SEGMENT_BYTES = Storage().wal_segment_bytes
 
-Put = Callable[[LocalCluster, float], float]
+type Put = Callable[[LocalCluster, float], float]
 """Puts for so many seconds, and returns the rate."""
 
 

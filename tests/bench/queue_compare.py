@@ -66,8 +66,8 @@ dramatiq.set_broker(RedisBroker(url=os.environ["REDIS_URL"]))
 work = dramatiq.actor(jobs.work)
 """
 
-Put = Callable[[], object]
-Sample = tuple[float, ...]
+type Put = Callable[[], object]
+type Sample = tuple[float, ...]
 
 
 @contextmanager

@@ -50,7 +50,7 @@ POLICIES = {
     },
 }
 
-Check = Callable[[int], Awaitable[Any]]
+type Check = Callable[[int], Awaitable[Any]]
 
 
 async def checks_per_s(check: Check, at_once: int, seconds: float) -> float:

@@ -21,7 +21,7 @@ from kvstore.gateway.monitoring.metrics import GatewayMetrics
 from kvstore.server import main as kvstored
 from tests.support.api_node import ApiNode
 
-Entry = tuple[str, list[str]]
+type Entry = tuple[str, list[str]]
 MODULES = ("kvstore.client", "kvstore.client.op", "kvstore.apps", "kvstore.gateway.passport")
 
 

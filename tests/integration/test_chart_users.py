@@ -10,7 +10,7 @@ from tests.support.live_cluster import LiveCluster
 from tests.support.pods import CHART
 
 USER, ROLE = "/v1/users/chart-backup", "/v1/roles/chart-backup"
-Job = Callable[[str], None]
+type Job = Callable[[str], None]
 
 
 @pytest.fixture

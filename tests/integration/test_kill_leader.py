@@ -15,7 +15,7 @@ ACKNOWLEDGED_PER_CYCLE = 1_000
 WAIT_S = 90
 """The clients retry for as long as the test waits for a restart, whose time depends on the machine."""
 
-Cycle = Callable[[BusyCluster], Awaitable[float]]
+type Cycle = Callable[[BusyCluster], Awaitable[float]]
 
 
 async def kill_the_leader(load: BusyCluster) -> float:

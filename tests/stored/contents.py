@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from tests.stored.site import Site
 
-Notes = dict[str, Any]
+type Notes = dict[str, Any]
 """The level, and what the store answered while it was filled: tokens, revisions and the like."""
 
 YEAR_S = 365 * 86_400

@@ -16,7 +16,7 @@ DEPLOY = PROJECT / "deploy"
 NODES = [f"127.0.0.1:{port}" for port in (7401, 7402, 7403)]
 WAIT_S = 30.0
 
-Balancer = Callable[[list[str], Path], AbstractContextManager[int]]
+type Balancer = Callable[[list[str], Path], AbstractContextManager[int]]
 
 
 def configured(sample: str, listens: str, nodes: list[str], directory: Path) -> tuple[Path, int]:

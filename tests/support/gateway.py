@@ -23,7 +23,7 @@ from kvstore.gateway.store import Store
 from tests.support.http_socket import Running
 from tests.support.steady_clock import ignore_stalls
 
-Answer = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+type Answer = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 
 

@@ -63,7 +63,7 @@ class Drop(Exception):
     """Raised by a hook: close the connection instead of answering."""
 
 
-Hook = Callable[[Seen], Answer | None]
+type Hook = Callable[[Seen], Answer | None]
 """Runs in a thread of its own, so it may block. Returns an answer in place of the node's, or None."""
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Coroutine, Mapping
 from concurrent.futures import Future
 from functools import partial
 from itertools import cycle
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 from msgspec.structs import replace
@@ -34,7 +34,6 @@ from tests.support.interception import Answer, Drop, Interceptor, Seen, problem
 
 __all__ = ["SHARDS", "Answer", "Drop", "LiveCluster", "Seen", "change_before_put", "problem"]
 
-T = TypeVar("T")
 
 SHARDS = 4
 HOP_S = 1e-6
@@ -217,10 +216,10 @@ class LiveCluster(Interceptor):
 
     # ---- the thread of the nodes -----------------------------------------------------------------
 
-    def _await(self, work: Coroutine[Any, Any, T]) -> T:
+    def _await[T](self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
-    def _call(self, work: Callable[[], T]) -> T:
+    def _call[T](self, work: Callable[[], T]) -> T:
         """Run `work` on the thread of the nodes. It may run the simulator ahead of real time."""
         outcome: Future[T] = Future()
 

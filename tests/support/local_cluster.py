@@ -15,7 +15,7 @@ __all__ = ["LocalCluster", "StartCluster", "TargetError", "kvctl", "served_clust
 
 PROJECT = Path(__file__).resolve().parents[2]
 
-StartCluster = Callable[..., LocalCluster]
+type StartCluster = Callable[..., LocalCluster]
 
 
 @contextmanager

@@ -19,7 +19,7 @@ X, Y, Z = ShardId(0), ShardId(3), ShardId(7)
 VOTE = [OK, YES, [True, None, None]]
 CLOCK_MS = 5_000
 
-Script = Callable[[ShardId, list[Any]], "list[Any] | KvError | None"]
+type Script = Callable[[ShardId, list[Any]], list[Any] | KvError | None]
 """Returns a shard's scripted answer to an op, or None for the default answer."""
 
 

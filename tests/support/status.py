@@ -5,7 +5,7 @@ from typing import Any
 from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, ShardRow, decode_status
 from kvstore.service.diagnosis.samples import ClusterSample, NodeScrape
 
-Fields = dict[str, Any]
+type Fields = dict[str, Any]
 
 # These have only the required fields. Add none: a new field must have a default.
 CLUSTER: Fields = {

@@ -102,4 +102,4 @@ class Tablet:
         return list(self.machine._engine.scan(b"", b"\xff"))
 
 
-MakeTablet = Callable[..., Tablet]
+type MakeTablet = Callable[..., Tablet]

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from kvstore.client.base.driver import BaseDriver
 
 OnOutage = Literal["raise", "default"]
-User = str | int | UUID | None
+type User = str | int | UUID | None
 
 FIRST_S: Final = 5.0
 """How long the first call waits for the experiments."""
@@ -137,7 +137,7 @@ class _Copy:
             log.warning("%s", message)
 
 
-class _BaseExperiments[C: ("Client", "AsyncClient")]:
+class _BaseExperiments[C: (Client, AsyncClient)]:
     """The methods that `Experiments` and `AsyncExperiments` share."""
 
     _is_async: bool

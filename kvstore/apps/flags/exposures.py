@@ -39,7 +39,7 @@ class Exposure(NamedTuple):
     variant: Variant
 
 
-OnExposure = Callable[[Exposure], object]
+type OnExposure = Callable[[Exposure], object]
 
 
 class Reporter:

@@ -13,9 +13,9 @@ from kvstore.client.transport.exchange import Reply
 from kvstore.client.transport.plan import ApiCall, Kind, is_session_unknown
 from kvstore.errors import KvError
 
-Outcome = Mapping[str, Any] | KvError
+type Outcome = Mapping[str, Any] | KvError
 """The verdict of one check, or its error."""
-OnLeaderless = Callable[[Mapping[int, float]], set[int]]
+type OnLeaderless = Callable[[Mapping[int, float]], set[int]]
 """Gets the shards that an answer names as leaderless, each with the seconds for which it has been so. Returns
 those whose checks are not worth a retry."""
 

@@ -53,9 +53,9 @@ PREFETCH_MIN: Final = 20
 """The smallest allowance worth fetching: an allowance costs a request of its own, while checks share
 theirs."""
 
-Identities = tuple[str | None, str | None, str | None, str | None, str | None]
+type Identities = tuple[str | None, str | None, str | None, str | None, str | None]
 """The user, key, ip, endpoint and tier of a request."""
-Own = tuple[OwnLimit, ...]
+type Own = tuple[OwnLimit, ...]
 WithoutPolicies = Literal["open", "closed"]
 _IDENTITIES: Final = ("user", "key", "ip", "endpoint", "tier")
 

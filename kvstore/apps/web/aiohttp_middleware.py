@@ -14,7 +14,7 @@ from kvstore.apps.web.middleware import Requests, refusal
 from kvstore.apps.web.request_limiter import CostOf, LocalLimit, NameOf, Origin, RequestLimiter, awaited
 from kvstore.rules.patterns import canonical
 
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+type Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 _FIELDS: Final = web.RequestKey("kvstore.limit_fields", dict[str, str])
 

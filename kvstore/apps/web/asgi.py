@@ -11,11 +11,11 @@ from kvstore.apps.web.limit_responses import status_of, with_fields
 from kvstore.apps.web.middleware import endpoint_of, refusal
 from kvstore.apps.web.request_limiter import CostOf, LocalLimit, NameOf, Origin, RequestLimiter, awaited
 
-Scope = MutableMapping[str, Any]
-Message = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[Message]]
-Send = Callable[[Message], Awaitable[None]]
-Application = Callable[[Scope, Receive, Send], Awaitable[None]]
+type Scope = MutableMapping[str, Any]
+type Message = MutableMapping[str, Any]
+type Receive = Callable[[], Awaitable[Message]]
+type Send = Callable[[Message], Awaitable[None]]
+type Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 POLICY_VIOLATION = 1008
 

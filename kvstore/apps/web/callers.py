@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from kvstore.rules.limits.subject import PLAIN_IPV4
 
-Network = IPv4Network | IPv6Network
+type Network = IPv4Network | IPv6Network
 
 
 class Hops(NamedTuple):

@@ -16,7 +16,7 @@ from kvstore.apps.web.limit_responses import set_fields
 from kvstore.apps.web.request_limiter import LocalLimit, RequestLimiter
 from kvstore.base.signatures import signature_of
 
-Dependency = Callable[..., Any] | params.Depends | None
+type Dependency = Callable[..., Any] | params.Depends | None
 
 _CURRENT: Final[ContextVar[object]] = ContextVar("override", default=None)
 

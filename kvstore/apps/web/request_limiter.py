@@ -7,7 +7,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
 from inspect import isawaitable, iscoroutinefunction
-from typing import Any, Final, NamedTuple, TypedDict, TypeVar
+from typing import Any, Final, NamedTuple, TypedDict
 from uuid import UUID
 
 from kvstore.apps.limits.async_limiter import AsyncLimiter
@@ -20,12 +20,10 @@ from kvstore.errors import CostTooHigh, Unavailable
 from kvstore.rules.limits.subject import caller, subject_of
 from kvstore.types import plain_text
 
-R = TypeVar("R")
-
-Name = str | bytes | int | UUID | None
-NameOf = Callable[[R], Name | Awaitable[Name]] | None
-CostOf = Callable[[R], int | Awaitable[int]] | int | None
-LocalLimit = Limiter | str
+type Name = str | bytes | int | UUID | None
+type NameOf[R] = Callable[[R], Name | Awaitable[Name]] | None
+type CostOf[R] = Callable[[R], int | Awaitable[int]] | int | None
+type LocalLimit = Limiter | str
 """A limiter of this process, or its rate, like "100/minute"."""
 
 _FREE: Final = Verdict(True)

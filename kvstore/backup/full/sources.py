@@ -13,7 +13,7 @@ from kvstore.backup_format.blocks import Row
 from kvstore.backup_format.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest
 from kvstore.errors import Corrupt
 
-OnBlock = Callable[[int, int], None]
+type OnBlock = Callable[[int, int], None]
 """Gets the row count and the bytes of each block that is read."""
 
 

@@ -44,7 +44,7 @@ class Write(NamedTuple):
     ttl_s: float | None
 
 
-OnSent = Callable[[int], None]
+type OnSent = Callable[[int], None]
 """A callback that gets the size of each request in bytes. It may sleep to limit the rate."""
 
 

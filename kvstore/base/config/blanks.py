@@ -11,7 +11,7 @@ from kvstore.base.config.errors import ConfigError
 from kvstore.base.config.yaml_scalars import Schema
 from kvstore.base.config.yaml_text import read_yaml
 
-Path = tuple[str | int, ...]
+type Path = tuple[str | int, ...]
 
 
 def check_blanks(

@@ -36,7 +36,7 @@ class Checked(NamedTuple):
     """Describes what is wrong with a text. Text in quotes is never checked."""
 
 
-Schema = Expected | Checked | Mapping[str, "Schema"]
+type Schema = Expected | Checked | Mapping[str, Schema]
 """The kinds of value that a file's positions expect. For a YAML mapping, it maps each field to its schema,
 and `*` to the schema of all other fields. For a list, it is the schema of the elements."""
 

@@ -30,8 +30,8 @@ _PLACE = re.compile(r" - at `\$\.?(.+)`$")
 _FIELD = re.compile(r"field `(.+?)`")
 
 
-Text = Annotated[Any, msgspec.Meta(extra_json_schema={"type": ["string", "null"]})]
-Duration = Annotated[
+type Text = Annotated[Any, msgspec.Meta(extra_json_schema={"type": ["string", "null"]})]
+type Duration = Annotated[
     str | int | float | None, msgspec.Meta(description="Like 750ms, 30s or 1m. A number is seconds.")
 ]
 

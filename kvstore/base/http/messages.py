@@ -16,7 +16,7 @@ from kvstore.base.http.upload import Upload
 if TYPE_CHECKING:
     from kvstore.base.http.upgrade import Upgrade
 
-Headers = CIMultiDictProxy[str]
+type Headers = CIMultiDictProxy[str]
 
 NO_HEADERS: Headers = CIMultiDictProxy(CIMultiDict())
 

@@ -33,7 +33,7 @@ __all__ = [
     "request_parser",
 ]
 
-Head = RawRequestMessage
+type Head = RawRequestMessage
 
 VERSIONS: Final = "3.14"
 """The aiohttp versions that the tests have passed with."""

@@ -24,7 +24,7 @@ from kvstore.errors import KvError, MethodNotAllowed, RequestTimeout
 if TYPE_CHECKING:
     from kvstore.base.http.connection import Connection
 
-Body = SizedBody | ChunkedBody
+type Body = SizedBody | ChunkedBody
 
 _SHORT_BYTES = 64 << 10
 """Bodies up to this size, such as many limit checks together, do not queue behind longer ones."""

@@ -19,8 +19,8 @@ from typing import Any
 
 from kvstore.base.runtime.protocols import Timer
 
-Work = Callable[[], Any]
-Done = Callable[[Any, BaseException | None], None]
+type Work = Callable[[], Any]
+type Done = Callable[[Any, BaseException | None], None]
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 

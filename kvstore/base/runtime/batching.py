@@ -20,7 +20,7 @@ many of its own writes are unanswered."""
 HOLD_S = 0.02
 """A batch holds back new writes for at most this long, in case one of its shards is slow."""
 
-_Done = Callable[[Any, BaseException | None], None]
+type _Done = Callable[[Any, BaseException | None], None]
 
 
 class _Write(Protocol):

@@ -17,7 +17,7 @@ SLICE_S: Final = 0.005
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 60.0
 """Before a failed job runs again. The pause doubles."""
 
-Step = Callable[[], bool | None]
+type Step = Callable[[], bool | None]
 """Does a little work, and returns True if it must be called again."""
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from kvstore.base.tls.names import server_names
 
-LookUp = Callable[[str, int, float], list[Any]]
+type LookUp = Callable[[str, int, float], list[Any]]
 """Given a host, a port and a timeout, returns what `getaddrinfo` would. Raises OSError."""
 
 

@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 WARNING_S: Final = 14 * 86_400.0
 """Warn this long before a certificate expires."""
 
-Described = Mapping[str, Any]
+type Described = Mapping[str, Any]
 """A certificate in the form that `getpeercert` returns."""
 
 

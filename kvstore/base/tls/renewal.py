@@ -11,7 +11,7 @@ from kvstore.base.tls.certificates import CertificateError, client_dates
 
 log = logging.getLogger("kvstore.tls.certificates")
 
-_Versions = list[tuple[int, ...]]
+type _Versions = list[tuple[int, ...]]
 
 
 class ClientFiles[T]:

@@ -11,7 +11,7 @@ from kvstore.cli.failures import Failure
 from kvstore.cli.keys.item_lines import ImportedKey, from_fields, has_flags, of_consul, of_kvctl
 from kvstore.errors import InvalidArgument
 
-Reader = Callable[[dict[str, Any]], ImportedKey]
+type Reader = Callable[[dict[str, Any]], ImportedKey]
 
 _CHOICE: Final = "give --format kvctl if the values are text, or --format consul if they are base64"
 

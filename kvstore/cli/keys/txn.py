@@ -25,7 +25,7 @@ from kvstore.errors import InvalidArgument
 if TYPE_CHECKING:
     from kvstore.base.encoding.txn_bodies import Test, TxnOp
 
-_Parts = tuple[list[Compare], list[Operation[Any]], list[Operation[Any]]]
+type _Parts = tuple[list[Compare], list[Operation[Any]], list[Operation[Any]]]
 
 _COMPARE = re.compile(
     r"(?P<key>.+?)\.(?P<subject>value|revision|create_revision|version)\s*"

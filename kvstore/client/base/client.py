@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from kvstore.client import api_calls, arguments, op
 from kvstore.client.base.driver import BaseDriver, OneReader
@@ -29,9 +29,6 @@ if TYPE_CHECKING:
     from kvstore.client.transport.plan import ApiCall
     from kvstore.client.transport.trust import Trust
 
-Scan = TypeVar("Scan", bound="BaseScan")
-Watch = TypeVar("Watch", bound="BaseWatch[Any]")
-Lock = TypeVar("Lock", bound="BaseLock[Any]")
 
 TTL_S_DEFAULT = 10.0
 """The default TTL of a lock or an election."""
@@ -66,7 +63,7 @@ class BaseScan:
         return api_calls.scan_page(self._keys, self._pages.cursor, self._pages.next_count)
 
 
-class BaseClient[Scan: "BaseScan", Watch: "BaseWatch[Any]", Lock: "BaseLock[Any]"]:
+class BaseClient[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]]:
     _driver_type: type[BaseDriver]
     _scan_type: type[Scan]
     _kvstore_namespace: Namespace | None = None
@@ -294,7 +291,7 @@ class BaseClient[Scan: "BaseScan", Watch: "BaseWatch[Any]", Lock: "BaseLock[Any]
         raise NotImplementedError
 
 
-class Commands(BaseClient[Scan, Watch, Lock]):
+class Commands[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]](BaseClient[Scan, Watch, Lock]):
     """The methods that wait for one result. Each must end by returning the result of a single driver call,
     which `AsyncClient` then awaits (see `base/__init__.py`)."""
 

@@ -24,7 +24,7 @@ class _Closable(Protocol):
     def close(self) -> None: ...
 
 
-Effect = Send | Sleep | Open | Receive | Emit
+type Effect = Send | Sleep | Open | Receive | Emit
 
 
 class BaseWatch[Stream: _Closable]:

@@ -14,7 +14,7 @@ from weakref import WeakSet
 
 from kvstore.client.transport.exchange import REJECTED, Event, Request, Send
 
-Probes = Generator[Send, Event]
+type Probes = Generator[Send, Event]
 
 WHICH = Request("GET", "/livez", {"KV-Cluster": "any", "KV-Timeout": "900ms", "Connection": "close"}, b"")
 """Asks where an address leads."""

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from kvstore.base.tls.client import ClientTls
 
-    Trust = str | os.PathLike[str] | ssl.SSLContext | ClientTls
+    type Trust = str | os.PathLike[str] | ssl.SSLContext | ClientTls
     """The path of a CA file, or a fully configured context. kvstore's own programs pass a `ClientTls`."""
 
 

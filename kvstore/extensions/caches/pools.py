@@ -91,7 +91,7 @@ class Hit(Ok):
     content_type: str | None
 
 
-Outcome = Hit | bytes | bool | BaseException | None
+type Outcome = Hit | bytes | bool | BaseException | None
 """A get gives a `Hit`, or for a miss its fill token or None. A put gives whether the value is now in the
 cache, and a delete whether the entry existed."""
 

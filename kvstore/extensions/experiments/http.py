@@ -20,7 +20,7 @@ from kvstore.rules.experiments.experiment import Reason
 
 routes = Routes()
 
-OfrepReason = Literal["SPLIT", "TARGETING_MATCH", "DISABLED", "DEFAULT"]
+type OfrepReason = Literal["SPLIT", "TARGETING_MATCH", "DISABLED", "DEFAULT"]
 
 _REASONS: Final[dict[Reason, OfrepReason]] = {
     "split": "SPLIT",
@@ -31,7 +31,7 @@ _REASONS: Final[dict[Reason, OfrepReason]] = {
 _NO_USER: Final = ("TARGETING_KEY_MISSING", "context.targetingKey must be text that names the user")
 
 
-_Rule = dict[str, dict[str, Any] | str | float]
+type _Rule = dict[str, dict[str, Any] | str | float]
 """A targeting rule. It maps each attribute of a user to the conditions on it, and may map `traffic` to the
 share of matching users that take part."""
 

@@ -22,8 +22,8 @@ class OwnLimit(Numbers, total=False):
 
 
 # These fields are `Any` so that the limiter's parsers validate them, with better errors than msgspec's.
-_OwnLimit = Annotated[Any, Meta(extra_json_schema=msgspec.json.schema(OwnLimit)["$defs"]["OwnLimit"])]
-_Subject = Annotated[Any, Meta(extra_json_schema=msgspec.json.schema(str | list[str] | None))]
+type _OwnLimit = Annotated[Any, Meta(extra_json_schema=msgspec.json.schema(OwnLimit)["$defs"]["OwnLimit"])]
+type _Subject = Annotated[Any, Meta(extra_json_schema=msgspec.json.schema(str | list[str] | None))]
 
 
 class CallerFields(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):

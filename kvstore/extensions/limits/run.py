@@ -55,7 +55,7 @@ ROUND_S: Final = 0.1
 """The longest wait for the previous round, so that a failed shard does not delay the other shards."""
 _ONE_VERDICT_LENGTH: Final = 3 + len(CounterVerdict.__struct_fields__)
 
-Ask = Callable[[Part], Coroutine[Any, Any, None]]
+type Ask = Callable[[Part], Coroutine[Any, Any, None]]
 
 
 def _logging_refusals(command: bytes) -> bytes:

@@ -30,6 +30,7 @@ from kvstore.store.counters import ops
 from kvstore.store.counters.apply import taken_of
 from kvstore.store.ops import BaseOp, R
 from kvstore.store.request_identity import RequestIdentity
+from kvstore.store.results import Ok
 
 GRANT: Final = RESERVED[LIMITS].grant
 COMPARISONS_ON_LOOP: Final = 20_000
@@ -278,7 +279,7 @@ class RateLimits:
             if result.error is None:
                 outcome.shadows = [*outcome.shadows, *result.policy_verdicts]
 
-    async def _write(
+    async def _write[R: Ok](
         self, context: Context, home: bytes, op: BaseOp[R], identity: RequestIdentity | None = None
     ) -> R:
         router, identity = self._backend.router, identity or context.identity

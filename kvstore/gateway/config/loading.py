@@ -109,7 +109,7 @@ def _store_tls(settings: Settings) -> tuple[ClientTls | None, StoreFiles | None]
         raise ConfigError(settings.file, "store_tls", str(error)) from None
 
 
-Contents = tuple[bytes | None, Mapping[str, bytes | None]]
+type Contents = tuple[bytes | None, Mapping[str, bytes | None]]
 
 
 def contents(source: Source, settings: Settings) -> Contents:

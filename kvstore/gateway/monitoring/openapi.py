@@ -8,7 +8,7 @@ from kvstore import __version__
 from kvstore.gateway.settings import PageSettings, RouteSettings, Settings
 from kvstore.rules.patterns import Pattern, is_placeholder
 
-Schema = dict[str, Any]
+type Schema = dict[str, Any]
 
 _METHODS: Final = ("get", "put", "post", "delete", "patch")
 _PROBLEM: Final[Schema] = {

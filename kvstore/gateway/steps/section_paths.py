@@ -14,7 +14,7 @@ from urllib.parse import quote, unquote_to_bytes
 from kvstore.errors import InvalidArgument
 from kvstore.rules.patterns import Pattern, is_placeholder
 
-Values = Mapping[str, list[bytes]]
+type Values = Mapping[str, list[bytes]]
 """The decoded values of each name that may be filled in. The list is empty if the caller gave none."""
 
 _NAME: Final = re.compile(r"\{([\w-]+(?:\.[\w-]+)*)\}")

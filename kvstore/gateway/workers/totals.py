@@ -9,7 +9,7 @@ from prometheus_client.metrics_core import Metric
 from kvstore.base.runtime.metrics import exposition_of
 from kvstore.gateway.workers.messages import Series
 
-Samples = Iterable[tuple[Series, float]]
+type Samples = Iterable[tuple[Series, float]]
 
 _NOT_SUMMED: Final[dict[str, Callable[[float, float], float]]] = {
     "kvgateway_backend_open": max,

@@ -26,7 +26,7 @@ WAIT_S: Final = 1.0
 """How long a convoy waits for a shard to ask for more entries, and how long it pauses after a read error that
 may be temporary."""
 
-Request = tuple[ReplicaId, LogIndex]
+type Request = tuple[ReplicaId, LogIndex]
 """The replica that needs the entries, and the index of the first one."""
 
 

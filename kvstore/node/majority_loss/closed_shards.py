@@ -22,6 +22,7 @@ from kvstore.store.ops import BaseOp, R
 from kvstore.store.queries import A, Query
 from kvstore.store.restore.apply import SETTLING
 from kvstore.store.restore.queries import FindRestore
+from kvstore.store.results import Ok
 from kvstore.store.txn.apply import COMMITTED
 from kvstore.store.txn.ops import Ask, Decide, TxnResult
 from kvstore.types import ShardId
@@ -137,11 +138,11 @@ class ClosedShards:
         ]
         return sorted({key for answer in await gather(reads) for key in answer.value})
 
-    def _read(self, shard: ShardId, query: Query[A]) -> Promise[ReadAnswer[A]]:
+    def _read[A](self, shard: ShardId, query: Query[A]) -> Promise[ReadAnswer[A]]:
         is_direct = shard in self._survey.childless
         return self._router.read(shard, query, "linearizable", self._deadline, is_direct=is_direct)
 
-    async def _write(self, shard: ShardId, op: BaseOp[R]) -> R:
+    async def _write[R: Ok](self, shard: ShardId, op: BaseOp[R]) -> R:
         command, is_direct = commands.encode(None, (op,)), shard in self._survey.childless
         answer = await self._router.write(shard, command, True, self._deadline, is_direct=is_direct)
         if answer.result.is_sealed:

@@ -35,7 +35,7 @@ class TxnLedger(NamedTuple):
     known: dict[bytes, Known]
 
 
-TxnLedgers = Mapping[ShardId, TxnLedger]
+type TxnLedgers = Mapping[ShardId, TxnLedger]
 
 
 class Torn(NamedTuple):

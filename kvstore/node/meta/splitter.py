@@ -23,6 +23,7 @@ from kvstore.placement.balancer import Observation
 from kvstore.placement.splits import Splits, advanced, to_retire
 from kvstore.store import commands
 from kvstore.store.ops import BaseOp, R
+from kvstore.store.results import Ok
 from kvstore.store.splits.ops import HAS_PREPARED, IS_CLOSED, IS_PINNED, NO_OBSTACLE, OTHER_MEMBERS, Seal
 from kvstore.store.txn.ops import Pause
 from kvstore.types import ReplicaId, ShardId
@@ -137,5 +138,5 @@ class Splitter:
                 end = commands.encode(None, (Pause(pause_id, 0),))
                 self._router.write(shard, end, True, self._runtime.now() + WRITE_S)
 
-    async def _write(self, shard: ShardId, op: BaseOp[R]) -> R:
+    async def _write[R: Ok](self, shard: ShardId, op: BaseOp[R]) -> R:
         return await self._router.run(shard, op, self._runtime.now() + WRITE_S)

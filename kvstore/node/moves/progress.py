@@ -15,7 +15,7 @@ CATCHING_UP: Final = "catching up"
 """The new replica has the data and is receiving recent writes. Next it becomes a voter."""
 
 
-Fetched = Callable[[NodeId], SnapshotFetch | None]
+type Fetched = Callable[[NodeId], SnapshotFetch | None]
 """Returns a node's progress in fetching the shard's snapshot, or None if it is not fetching one."""
 
 

@@ -44,7 +44,7 @@ HELD_SHARE: Final = 0.8
 """A write waits for a decision for at most this share of the time to its deadline. Then it fails as not
 applied."""
 
-Growth = Mapping[bytes, Use]
+type Growth = Mapping[bytes, Use]
 """What a write adds to each quota's use, by the quota's prefix."""
 
 

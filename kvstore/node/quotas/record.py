@@ -16,7 +16,7 @@ QUOTAS_MAX: Final = 64
 NAME_CHARS_MAX: Final = 64
 PREFIX_CHARS_MAX: Final = 256
 _NAME: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{NAME_CHARS_MAX - 1}}}")
-_Limit = Annotated[int, msgspec.Meta(ge=0, le=1 << 60)]
+type _Limit = Annotated[int, msgspec.Meta(ge=0, le=1 << 60)]
 
 
 class Quota(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

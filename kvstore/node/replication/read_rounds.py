@@ -13,7 +13,7 @@ from itertools import count
 from kvstore.node.replication.calls import Read, live
 from kvstore.types import LogIndex
 
-Barrier = Callable[[LogIndex | None], None]
+type Barrier = Callable[[LogIndex | None], None]
 """A callback for the read index of a round. It gets None if leadership was lost first."""
 
 

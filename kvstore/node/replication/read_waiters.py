@@ -19,7 +19,7 @@ from kvstore.store.kv.queries import WantedChanges
 from kvstore.store.queries import WaitingQuery
 
 _STALE_ENDS = 64
-_Wait = ReadCall[Any]
+type _Wait = ReadCall[Any]
 
 
 class _Skipper(NamedTuple):

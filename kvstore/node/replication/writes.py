@@ -23,7 +23,7 @@ from kvstore.store import commands
 from kvstore.store.machine import Machine
 from kvstore.types import LogIndex, ShardId, Term
 
-InFlight = dict[LogIndex, tuple[Term, list[WriteCall]]]
+type InFlight = dict[LogIndex, tuple[Term, list[WriteCall]]]
 
 
 class Writes:

@@ -15,7 +15,7 @@ from kvstore.raft.quorum import has_quorum
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term, incarnation_of, node_of
 from kvstore.wire.rollback_messages import LogEnd
 
-Floor = tuple[Term, LogIndex]
+type Floor = tuple[Term, LogIndex]
 NO_FLOOR: Floor = (Term(0), LogIndex(0))
 
 

@@ -33,7 +33,7 @@ REST_S_MAX: Final = 0.8
 that time would stall the scrub."""
 
 HASHING: Final = True
-Reading = Generator[bytes | bool | None]
+type Reading = Generator[bytes | bool | None]
 """A generator that reads a tablet. It yields None after each step, and its result at the end. It yields
 `HASHING` within a step whose remainder only hashes, which releases the GIL."""
 

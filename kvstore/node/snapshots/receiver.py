@@ -47,7 +47,7 @@ from kvstore.wire.snapshot_messages import (
 
 log = logging.getLogger(__name__)
 
-ChunkId = tuple[int, int]
+type ChunkId = tuple[int, int]
 """The index of a file in the manifest, and the index of a chunk in that file."""
 
 FREE_BYTES_MIN = 64 << 20

@@ -8,7 +8,7 @@ from kvstore.placement import ShardMap
 from kvstore.types import NodeId, ShardId, node_of
 from kvstore.wire.boot_messages import ShardPlan
 
-NodesByShard = Mapping[ShardId, tuple[NodeId, ...]]
+type NodesByShard = Mapping[ShardId, tuple[NodeId, ...]]
 
 
 class ShardRoutes:

@@ -23,7 +23,7 @@ SLOW_S: Final = 0.1
 SLOW_REQUESTS_MAX: Final = 128
 SLOW_AGE_S_MAX: Final = 900.0
 
-Counts = dict[bytes, list[int]]
+type Counts = dict[bytes, list[int]]
 """The estimated reads and writes of each key."""
 
 

@@ -42,8 +42,8 @@ import msgspec
 from kvstore.raft.messages import Message
 from kvstore.types import NodeId, ShardId
 
-Observer = Callable[[str, dict[str, Any]], None]
-Observe = Callable[[ShardId], Observer | None]
+type Observer = Callable[[str, dict[str, Any]], None]
+type Observe = Callable[[ShardId], Observer | None]
 
 log = logging.getLogger(__name__)
 

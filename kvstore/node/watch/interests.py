@@ -19,7 +19,7 @@ FILTERED_MAX: Final = 64
 """The maximum number of keys and prefixes that are sent as a filter with a read of the change log. With more,
 the read is unfiltered."""
 
-Topic = tuple[bytes, bool]
+type Topic = tuple[bytes, bool]
 """A watched key or prefix, and whether it is a prefix."""
 
 

@@ -23,8 +23,8 @@ from kvstore.placement import ShardMap
 from kvstore.store.journal import COMMITS_MAX
 from kvstore.types import ShardId
 
-At = int
-Ahead = tuple[int, ...]
+type At = int
+type Ahead = tuple[int, ...]
 ORDINAL_BITS: Final = 24
 """Bits for the ordinal of a change within its revision. No op can make that many changes."""
 _ORDINAL_MAX: Final = (1 << ORDINAL_BITS) - 1
@@ -35,7 +35,7 @@ class Start(NamedTuple):
     ahead: Ahead = ()
 
 
-Position = list[Start] | dict[ShardId, Start]
+type Position = list[Start] | dict[ShardId, Start]
 
 
 class OtherShard(InvalidArgument):

@@ -12,7 +12,7 @@ from kvstore.base.http.messages import reason_of
 from kvstore.ports.http.routes import ANY_USER, JOIN, PER_OPERATION, PUBLIC, Route
 from kvstore.store.locks.queue import ENTRIES_MAX
 
-Schema = dict[str, Any]
+type Schema = dict[str, Any]
 
 _TEXT: Final = {"type": "string"}
 _COUNT: Final = {"type": "integer", "minimum": 0}

@@ -3,17 +3,16 @@ declarations."""
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Annotated, Any, Final, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta
 
 from kvstore.rules.access.grants import ADMIN
 
-Handler = Callable[..., Any]
+type Handler = Callable[..., Any]
 """Takes the `Exchange` and the arguments in the path, still percent-encoded. It may be a coroutine function.
 It answers through the exchange, or raises a `KvError`."""
 
-_Handler = TypeVar("_Handler", bound=Handler)
 
 # `Route.grant` is either a kind of grant, like "read" or "admin", or one of these special values.
 PUBLIC: Final = "public"
@@ -80,11 +79,11 @@ class Route(NamedTuple):
 class Routes(list[Route]):
     """The routes of one module."""
 
-    def add(self, method: str, path: str, **details: Any) -> Callable[[_Handler], _Handler]:
+    def add[H: Handler](self, method: str, path: str, **details: Any) -> Callable[[H], H]:
         """Declare the decorated handler. `details` are fields of `Route`. By default the name is the
         handler's, and the summary is its docstring."""
 
-        def declare(handler: _Handler) -> _Handler:
+        def declare(handler: H) -> H:
             defaults: Any = {"name": handler.__name__, "summary": " ".join((handler.__doc__ or "").split())}
             self.append(Route(method, path, handler, **defaults | details))
             return handler

@@ -15,7 +15,9 @@ from kvstore.rules.access.directory import MODES
 from kvstore.rules.access.tokens import without_tokens
 from kvstore.service.cluster.users import Auth, OwnGrants, Role, User
 
-Tokens = Annotated[dict[str, str], Meta(description="The SHA-256 of each token in hexadecimal, by token id.")]
+type Tokens = Annotated[
+    dict[str, str], Meta(description="The SHA-256 of each token in hexadecimal, by token id.")
+]
 
 
 class NewAdmin(msgspec.Struct, forbid_unknown_fields=True):

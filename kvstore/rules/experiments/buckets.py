@@ -14,7 +14,7 @@ from kvstore.rules.experiments.fnv import fnv1a32
 
 BUCKETS: Final = 10_000
 
-BucketOf = Callable[[str], int]
+type BucketOf = Callable[[str], int]
 
 
 def _mixed(name: str) -> BucketOf:

@@ -9,7 +9,9 @@ from typing import Any, Final, Literal, NamedTuple
 from kvstore.rules.experiments.buckets import BUCKETS, HASHES
 from kvstore.rules.experiments.targeting import Convert, Rule, Target
 
-Reason = Literal["split", "traffic", "target", "off", "forced", "match", "no_user", "unknown", "unavailable"]
+type Reason = Literal[
+    "split", "traffic", "target", "off", "forced", "match", "no_user", "unknown", "unavailable"
+]
 
 
 class Variant(NamedTuple):

@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.rules.experiments.versions import version_of
 
-Meets = Callable[[Any], bool]
+type Meets = Callable[[Any], bool]
 
 
 class Condition(NamedTuple):
@@ -16,8 +16,8 @@ class Condition(NamedTuple):
     wanted: Any
 
 
-Rule = tuple[Condition, ...]
-Convert = Callable[[Condition, Any], Any]
+type Rule = tuple[Condition, ...]
+type Convert = Callable[[Condition, Any], Any]
 """A function that converts an attribute's value if its type is not one that the condition can compare (see
 `types_for`)."""
 

@@ -13,7 +13,7 @@ from kvstore.rules.patterns import canonical, canonical_path, caseless
 
 IdentityKind = Literal["user", "key", "ip", "endpoint", "all"]
 IDENTITIES: Final[tuple[IdentityKind, ...]] = get_args(IdentityKind)
-Address = IPv4Address | IPv6Address
+type Address = IPv4Address | IPv6Address
 
 NAME_CHARS_MAX: Final = 200
 """The longest name that is kept as it is. Longer names are hashed, so that they still fit into a subject."""

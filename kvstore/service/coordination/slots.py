@@ -29,7 +29,7 @@ _ODD_ZONES: Final = frozenset({"Australia/LHI", "Australia/Lord_Howe", "NZ-CHAT"
 """Time zones whose daylight saving does not shift by a whole hour at a full hour. For an expression that
 follows the real time, the library cronsim loses slots there, or never returns."""
 
-_Time = Annotated[int, msgspec.Meta(ge=0, lt=2**37)]
+type _Time = Annotated[int, msgspec.Meta(ge=0, lt=2**37)]
 
 
 class Timing(msgspec.Struct, frozen=True, omit_defaults=True):

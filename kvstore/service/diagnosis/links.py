@@ -8,7 +8,7 @@ from kvstore.service.diagnosis.samples import ClusterSample
 
 METRICS: Final = ("kv_peer_link_up", "kv_peer_round_trip_min_seconds")
 
-Matrix = dict[str, dict[str, float | None]]
+type Matrix = dict[str, dict[str, float | None]]
 """The round trip in ms from each node to each of its peers, or None without a working link. Nodes that are
 not measured have no row."""
 

@@ -11,7 +11,7 @@ from kvstore.placement import ShardMap
 from kvstore.store.kv.queries import Revision, Revisions
 from kvstore.types import ShardId
 
-Choose = Callable[[ShardMap], Sequence[ShardId]]
+type Choose = Callable[[ShardMap], Sequence[ShardId]]
 """Returns the living shards of a map that a request needs."""
 
 

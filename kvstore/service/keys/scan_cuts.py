@@ -18,7 +18,7 @@ from kvstore.store.journal import START, Place
 from kvstore.store.kv.queries import Marks, RangeCommitsAnswer
 from kvstore.types import ShardId
 
-AskCommits = Callable[[ShardId, Place], Awaitable[RangeCommitsAnswer]]
+type AskCommits = Callable[[ShardId, Place], Awaitable[RangeCommitsAnswer]]
 
 
 class KnownPlaces:

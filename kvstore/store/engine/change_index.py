@@ -20,7 +20,7 @@ INDEXES_MAX: Final = 64
 _BYTES_PER_CHANGE: Final = 300
 """About what Python's objects add to the stored size of a change."""
 
-Indexed = tuple[int, bytes | bool | None, int]
+type Indexed = tuple[int, bytes | bool | None, int]
 """The fields `revision`, `old` and `kind` of a `records.Change`."""
 
 

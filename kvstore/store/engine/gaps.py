@@ -11,8 +11,8 @@ from typing import Final
 
 from kvstore.store.engine.interface import TooManyDeleted
 
-Pair = tuple[bytes, bytes]
-Scan = Callable[[bytes, bytes, bool, int | None], Iterator[Pair]]
+type Pair = tuple[bytes, bytes]
+type Scan = Callable[[bytes, bytes, bool, int | None], Iterator[Pair]]
 """The engine's raw scan, which takes the arguments of `Engine.scan` and steps over tombstones one by one."""
 
 TOMBSTONES_MIN: Final = 128

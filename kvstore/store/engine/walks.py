@@ -10,7 +10,7 @@ from typing import Final
 from kvstore.errors import DiskFailed, Fatal
 from kvstore.store.engine.interface import Engine, TooManyDeleted
 
-Pair = tuple[bytes, bytes]
+type Pair = tuple[bytes, bytes]
 
 END: Final = b"\xff"
 """A key that sorts after the keys of all records."""

@@ -38,7 +38,7 @@ keys. A range is dropped once keeping it up to date since its last use has cost 
 _NAME_AT: Final = len(keys.HEAD + PREFIX)
 _name_of: Final = itemgetter(0)
 
-Heads = Iterable[tuple[bytes, bytes | None]]
+type Heads = Iterable[tuple[bytes, bytes | None]]
 """Record keys with their records. None stands for a deleted key."""
 
 

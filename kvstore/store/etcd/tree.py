@@ -91,7 +91,7 @@ class _Flat(Shape, frozen=True):
     root: Range | Put | Delete | _FlatTxn
 
 
-Tree = Range | Put | Delete | Txn
+type Tree = Range | Put | Delete | Txn
 _SHAPES: Final[dict[int, type[Tree]]] = {RANGE: Range, PUT: Put, DELETE: Delete, TXN: Txn}
 
 

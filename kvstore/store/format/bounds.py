@@ -10,7 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
+type Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
 
 
 class StoreLimits(msgspec.Struct, frozen=True, array_like=True):

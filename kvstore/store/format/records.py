@@ -228,7 +228,7 @@ def history_size_of(record: bytes | None) -> HistorySize | None:
     return None if record is None else HistorySize(*_decode(record))
 
 
-Logged = tuple[bytes, int, int, int, int, list[bytes], int]
+type Logged = tuple[bytes, int, int, int, int, list[bytes], int]
 """Describes a change record: its key, its first revision, and the fields of its `ChangeHead`."""
 
 
@@ -240,7 +240,7 @@ class Change(NamedTuple):
     old: bytes | bool | None
 
 
-Replaced = tuple[int, bytes | bool | None]
+type Replaced = tuple[int, bytes | bool | None]
 """The fields `replaced` and `old` of a `Change`."""
 
 

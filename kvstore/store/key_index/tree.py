@@ -15,7 +15,7 @@ import msgspec
 from kvstore.errors import Corrupt
 from kvstore.store.format import keys
 
-Get = Callable[[bytes], bytes | None]
+type Get = Callable[[bytes], bytes | None]
 
 
 class Block(msgspec.Struct, array_like=True, gc=False):

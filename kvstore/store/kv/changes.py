@@ -25,7 +25,7 @@ WHOLE_BYTES_MAX: Final = 16 << 20
 """A reader without `ordinal` gets all changes of a revision in one answer. This bounds the size of that
 answer, including the replaced values, because no frame between nodes holds more."""
 
-RecordAt = Callable[[bytes, int], bytes | None]
+type RecordAt = Callable[[bytes, int], bytes | None]
 """Looks up the record of a key as of a revision."""
 
 

@@ -71,8 +71,8 @@ expires."""
 _decode_pins = msgspec.msgpack.Decoder(Pins).decode
 _decode_named_pins = msgspec.msgpack.Decoder(NamedPins).decode
 
-Get = Callable[[bytes], bytes | None]
-Scan = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
+type Get = Callable[[bytes], bytes | None]
+type Scan = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
 
 
 class _Record(msgspec.Struct, gc=False):

@@ -39,7 +39,7 @@ _INDEXING_COST_MAX: Final = 1500
 """The least and the most work of one step of indexing. A smaller step would spend most of its time on its
 first seek."""
 
-_Marked = tuple[bytes, list[bytes] | None]
+type _Marked = tuple[bytes, list[bytes] | None]
 
 
 def readable(meta: Meta, revision: int | None) -> int:

@@ -30,7 +30,7 @@ for shard clocks that stood still."""
 KEYS_MAX: Final = 1000
 """Caps the `limit` of an `Ended` op."""
 
-Written = dict[bytes, bytes | None]
+type Written = dict[bytes, bytes | None]
 
 
 @applies(Ended)

@@ -15,7 +15,7 @@ from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import OK, Ok
 from kvstore.store.write_batch import WriteBatch
 
-Get = Callable[[bytes], bytes | None]
+type Get = Callable[[bytes], bytes | None]
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode

@@ -33,8 +33,8 @@ BOTH: Final = (LOW, HIGH)
 ONLY_LOW: Final = (LOW,)
 NEITHER: Final = ()
 
-Writes = dict[bytes, bytes | None]
-Rule = tuple[int, ...] | Callable[[bytes], bytes]
+type Writes = dict[bytes, bytes | None]
+type Rule = tuple[int, ...] | Callable[[bytes], bytes]
 """Says which children get a record: either their numbers, or a function that takes the record's key without
 its kind prefix and returns the user key whose hash decides."""
 

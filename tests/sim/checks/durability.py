@@ -13,7 +13,7 @@ from kvstore.wal import Record
 if TYPE_CHECKING:
     from tests.sim.world.cluster import Process
 
-Key = tuple[ShardId, ReplicaId]
+type Key = tuple[ShardId, ReplicaId]
 
 
 class Vote(NamedTuple):

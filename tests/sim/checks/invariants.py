@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tests.sim.world.cluster import Process, SimCluster
 
 
-Life = tuple[str, ShardId, ReplicaId]
+type Life = tuple[str, ShardId, ReplicaId]
 """Identifies a replica within one process of its node."""
 
 

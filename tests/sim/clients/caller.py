@@ -32,7 +32,7 @@ class Ask(NamedTuple):
     body: bytes = b""
 
 
-Done = Callable[[Outcome, Response | None], None]
+type Done = Callable[[Outcome, Response | None], None]
 """Callback with the outcome. `refused`: not applied. `unknown`: maybe applied. `ok`: answered, any status."""
 
 

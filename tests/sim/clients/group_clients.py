@@ -20,7 +20,7 @@ LONG_HISTORY = 100_000
 _UNSURE = (500, 504)
 _NOT_DONE = (429, 503, 507)
 
-Write = tuple[str, str, dict[str, Any] | None]
+type Write = tuple[str, str, dict[str, Any] | None]
 """Kind, key and argument."""
 
 

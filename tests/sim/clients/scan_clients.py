@@ -31,7 +31,7 @@ STEPS = 3
 REST_S = 1.0
 WATCH_S = 0.15
 
-Items = dict[str, dict[str, Any]]
+type Items = dict[str, dict[str, Any]]
 
 
 def bank_clients(cluster: SimCluster, first_number: int, rng: Random) -> list[Caller]:

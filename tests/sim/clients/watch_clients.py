@@ -35,7 +35,7 @@ CATCH_UP_S = 4.0
 DELAY_S = (0.0002, 0.003)
 TARGETS = ("", "", "prefix=k", "key=k0", "key=count-a")
 
-Change = tuple[At, str, str, str | None]
+type Change = tuple[At, str, str, str | None]
 """Position, event type, key, value."""
 
 

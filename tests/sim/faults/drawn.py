@@ -29,7 +29,7 @@ ALL_STAGED = {
     for kinds in (STAGED, *STAGED_LATER.values(), STAGED_MEMBERS, STAGED_MOVES, STAGED_SPLITS)
     for kind, alone_s in kinds.items()
 }
-Link = tuple[NodeId, NodeId]
+type Link = tuple[NodeId, NodeId]
 MEND_S = 1.0
 HEALED_S = 10.0
 HURRY_S = 0.8

@@ -24,7 +24,7 @@ from tests.sim.world.disk_images import Image, is_refused, nodes_of
 if TYPE_CHECKING:
     from tests.sim.runs.scenario import Scenario
 
-Steps = Iterator[float]
+type Steps = Iterator[float]
 """Yields the time to wait before each further step."""
 LOOK_S = 0.05
 AGE_S = 4.0

@@ -14,7 +14,7 @@ from kvstore.store.results import CommandResult
 from kvstore.store.write_batch import WriteBatch
 from kvstore.wal import Record
 
-Remove = Callable[[pytest.MonkeyPatch], None]
+type Remove = Callable[[pytest.MonkeyPatch], None]
 
 
 def acknowledge_before_the_sync(patch: pytest.MonkeyPatch) -> None:

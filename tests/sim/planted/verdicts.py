@@ -52,7 +52,7 @@ class Accident:
     text: str
 
 
-Result = Verdict | Accident | None
+type Result = Verdict | Accident | None
 """None if the run passed."""
 
 

@@ -16,7 +16,7 @@ from tests.sim.faults.staged import STAGED_SPLITS
 from tests.sim.stages.splits import ANSWER_S, request_change, tablet_directories, unfinished_splits
 from tests.sim.world.cluster import SimCluster
 
-Goals = dict[str, list[int]]
+type Goals = dict[str, list[int]]
 """For "shards" and "replication": the values to set, one after the other."""
 
 REPLICATION_SHARE = 0.7

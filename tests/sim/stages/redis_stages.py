@@ -18,7 +18,7 @@ OK = b"+OK\r\n"
 NIL = b"$-1\r\n"
 NO_ARRAY = b"*-1\r\n"
 
-Step = str | list[bytes] | Multi
+type Step = str | list[bytes] | Multi
 
 
 def words(step: Step) -> Any:

@@ -33,7 +33,7 @@ SHARD = ShardId(0)
 STOP_S = 0.5
 SPLIT_S = 60.0
 
-Edit = Callable[[Config], Config]
+type Edit = Callable[[Config], Config]
 
 
 class Worst(Random):

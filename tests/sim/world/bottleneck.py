@@ -7,7 +7,7 @@ from kvstore.base.runtime.protocols import Lane
 from kvstore.types import NodeId
 from tests.sim.world.world import Event, World
 
-Connection = tuple[NodeId, NodeId, Lane]
+type Connection = tuple[NodeId, NodeId, Lane]
 """Source, target and lane."""
 
 ROUNDING_BYTES = 0.01

@@ -36,7 +36,7 @@ from tests.sim.world.world import EPOCH_S, World
 from tests.support.virtual_client import claims_timed_by
 
 PACKAGES = ("kvstore.backup", "kvstore.cli.backup")
-Link = Callable[[Send], Reply | Failure]
+type Link = Callable[[Send], Reply | Failure]
 
 
 class Kvctl(Program):

@@ -18,12 +18,12 @@ from kvstore.wire.link_messages import Relayed
 from tests.sim.world.bottleneck import Bottleneck, Connection
 from tests.sim.world.world import SimRuntime, World
 
-Link = tuple[NodeId, NodeId]
+type Link = tuple[NodeId, NodeId]
 """Source and target."""
 
-Deliver = Callable[[NodeId, Lane, bytes], None]
+type Deliver = Callable[[NodeId, Lane, bytes], None]
 
-Sift = Callable[[NodeId, NodeId, peer.PeerMessage], peer.PeerMessage | None]
+type Sift = Callable[[NodeId, NodeId, peer.PeerMessage], peer.PeerMessage | None]
 """A filter: maps (source, target, message) to the message that arrives, or None to drop it."""
 
 FORWARDED_WRITES = (peer.ForwardWrite, peer.ForwardCached, peer.ForwardRedis)

@@ -3,7 +3,6 @@
 from contextlib import closing
 from functools import partial
 from random import Random
-from typing import TypeVar
 
 from kvstore.client.transport.exchange import Event, Failure, Reply, Sleep
 from kvstore.client.transport.plan import ApiCall, ClientCore, Plan, execute
@@ -13,7 +12,6 @@ from tests.sim.world import threads
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.kvctl import endpoints, exchange
 
-T = TypeVar("T")
 TIMEOUT_S = 120.0
 """Longer than any outage."""
 TRAVEL_S = 0.001
@@ -35,10 +33,10 @@ class PlanClient:
     def event(self, outcome: Reply | Failure | None = None) -> Event:
         return Event.of(self.now(), self.rng.random(), outcome)
 
-    def call(self, call: ApiCall[T]) -> T:
+    def call[T](self, call: ApiCall[T]) -> T:
         return self.run(execute(self.core, call, TIMEOUT_S, self.event()))
 
-    def run(self, plan: Plan[T]) -> T:
+    def run[T](self, plan: Plan[T]) -> T:
         event = None
         with closing(plan):
             while True:

@@ -8,7 +8,7 @@ from typing import Any
 
 from chaos.history import Operation
 
-Cell = tuple[str | None, int | None, int]
+type Cell = tuple[str | None, int | None, int]
 """Value, revision (None if no answer has revealed it yet), and a bound that the revision must exceed."""
 
 

@@ -24,7 +24,7 @@ class Answer(NamedTuple):
 HANG_UP = Answer(0)
 """Read the request, then close the connection without answering."""
 
-Script = Callable[[Arrived], Answer]
+type Script = Callable[[Arrived], Answer]
 
 
 class ScriptedServer:

@@ -10,7 +10,7 @@ from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster
 from tests.support.processes import Work
 
-Run = Callable[..., Result]
+type Run = Callable[..., Result]
 
 
 def cluster_of(node_count: int, **options: Any) -> pytest.MarkDecorator:

@@ -41,7 +41,7 @@ def cluster() -> Iterator[LiveCluster]:
         yield made
 
 
-Calls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]
+type Calls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]
 
 
 def together(kind: str, cluster: LiveCluster, calls: Calls, timeout: float = 10.0) -> list[Any]:

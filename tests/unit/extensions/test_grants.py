@@ -22,7 +22,7 @@ DOCUMENTS = {
     "experiments": ("/v1/experiments", "experiment", b'{"variants": {"a": 1}}'),
 }
 
-Call = Callable[[Any, Any], Any]
+type Call = Callable[[Any, Any], Any]
 """Takes the object that has the operation, and the context."""
 
 CASES: dict[str, tuple[str, Call]] = {

@@ -34,7 +34,7 @@ from tests.support.raft_schedules import (
 )
 from tests.support.shares import few_rows
 
-Remove = Callable[[pytest.MonkeyPatch], None]
+type Remove = Callable[[pytest.MonkeyPatch], None]
 
 
 # --- the guards

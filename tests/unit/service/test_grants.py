@@ -53,7 +53,7 @@ LIMITS = Limits()
 SHARD, N2 = ShardId(0), NodeId("n2")
 TERMS = Terms(ttl_ms=5_000, wait_ms=0, value=b"")
 
-Call = Callable[[Service, Any], Any]
+type Call = Callable[[Service, Any], Any]
 
 
 class Case(NamedTuple):

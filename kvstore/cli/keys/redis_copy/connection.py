@@ -14,7 +14,7 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.failures import Failure
 from kvstore.cli.keys.redis_copy.urls import Server
 
-Words = Sequence[bytes]
+type Words = Sequence[bytes]
 
 REPLIES_BYTES_MAX = 32 << 20
 """The most bytes of one pipeline's replies that are kept in memory. A reply that does not fit is read and

@@ -6,7 +6,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore import phrases
 from kvstore.cli import exit_codes
@@ -22,8 +22,6 @@ _TEMPORARY_NAMES = TEMPORARY_PREFIX + b"[0-9a-f]" * 32
 _ATTEMPTS_MAX = 5
 _PAUSE_S = 0.2
 _REDIS_STRING_BYTES = 512 << 20
-
-_Result = TypeVar("_Result")
 
 
 def temporary_name() -> bytes:
@@ -113,7 +111,7 @@ class Database:
             self.ask(b"DEL", *self.unfinished)
             self.unfinished.clear()
 
-    def retrying(self, work: Callable[..., _Result], *arguments: Any) -> _Result:
+    def retrying[Result](self, work: Callable[..., Result], *arguments: Any) -> Result:
         """Calls `work`. If the node fails, connects to the next node and calls `work` again. So `work` must
         be safe to repeat, wherever it was interrupted."""
         for _ in range(_ATTEMPTS_MAX):

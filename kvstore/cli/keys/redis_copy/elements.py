@@ -13,7 +13,7 @@ from kvstore import phrases
 from kvstore.cli.keys.redis_copy.connection import OVERSIZED, Error, Words, fields_of
 from kvstore.cli.keys.redis_copy.source import Readable
 
-Element = tuple[bytes, ...]
+type Element = tuple[bytes, ...]
 
 ELEMENTS_AT_ONCE = 1000
 BYTES_AT_ONCE = 1 << 20

@@ -222,7 +222,7 @@ class Forwarder:
                 return
         call.finish(ReadAnswer(call.shard, value, read.clock_ms, read.staleness_s, is_remote=True))
 
-    def _waits_on(self, call: ReadCall[A], answer: A, sent_at: float) -> bool:
+    def _waits_on[A](self, call: ReadCall[A], answer: A, sent_at: float) -> bool:
         """Whether the call is a long poll that has found nothing new, and has time left."""
         if call.wait_until is None or not isinstance(call.query, WaitingQuery):
             return False

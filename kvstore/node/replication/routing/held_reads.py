@@ -17,7 +17,7 @@ from kvstore.types import NodeId
 HELD_READS_MAX: Final = 10_000
 POLL_S: Final = 0.005
 
-Rerun = Callable[[Callable[[], None]], None]
+type Rerun = Callable[[Callable[[], None]], None]
 """Runs a read again, and calls its argument when the read has ended in any way."""
 
 

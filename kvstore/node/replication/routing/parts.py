@@ -132,7 +132,7 @@ async def ask_shards[T](
     return {shard: answer for answers in found for shard, answer in answers.items()}
 
 
-async def read_shards(
+async def read_shards[A](
     router: Router, shards: Iterable[ShardId], query: Query[A], deadline: float
 ) -> dict[ShardId, ReadAnswer[A]]:
     """Send the same linearizable query to all the shards, as `ask_shards` does, and return each answer."""

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-Message = Any
+type Message = Any
 """An instance of a class in `pb`."""
 
 SortOrder = IntEnum("SortOrder", "NONE ASCEND DESCEND", start=0)

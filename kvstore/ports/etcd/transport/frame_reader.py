@@ -29,7 +29,7 @@ _HEAD_BYTES: Final = HEAD.size
 _PLAIN_FLAGS: Final = END_HEADERS | END_STREAM
 _read_head = HEAD.unpack_from
 
-Frame = tuple[int, int, int, bytes, int]
+type Frame = tuple[int, int, int, bytes, int]
 """The type, the flags, the stream id, the content, and the length with padding. A header block and its
 CONTINUATION frames are given as one HEADERS frame."""
 

@@ -196,7 +196,7 @@ class Groups:
             yield from group.pace(4)
 
 
-Consumer = _Part[_ConsumerRecord]
+type Consumer = _Part[_ConsumerRecord]
 
 
 class Group(_Part[_GroupRecord]):

@@ -49,8 +49,8 @@ class _Parameter(NamedTuple):
     position: int
 
 
-_Operand = bytes | _Parameter
-OpeningCalls = list[list[_Operand]]
+type _Operand = bytes | _Parameter
+type OpeningCalls = list[list[_Operand]]
 
 
 def find(source: bytes) -> OpeningCalls:

@@ -16,7 +16,7 @@ class Answered:
 
 ANSWERED: Final = Answered()
 
-Handler = Callable[["Connection", Arguments], Awaitable["Reply | Answered"]]
+type Handler = Callable[[Connection, Arguments], Awaitable[Reply | Answered]]
 """A handler gets the command's arguments, and may raise `CommandError`."""
 
 HANDLERS: Final[dict[str, Handler]] = {}

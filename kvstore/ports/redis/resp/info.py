@@ -26,7 +26,7 @@ LINK_DOWN_AFTER_S: Final = 30.0
 """A standby that lags more than this behind its source reports `master_link_status:down`."""
 _KEY_LINE: Final = re.compile(rb"db(\d+):keys=\d+(?:,expires=(\d+),avg_ttl=(\d+))?\r\n")
 
-Fields = dict[str, object]
+type Fields = dict[str, object]
 
 
 @handles("info")

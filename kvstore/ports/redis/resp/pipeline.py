@@ -37,7 +37,7 @@ counts its subscribers for each of them, up to this many."""
 _RUNNING_SCRIPTS: Final = frozenset({"eval", "evalsha", "exec"})
 _MINUS: Final = ord("-")
 _EXEC: Final = [b"exec"]
-_Done = Callable[[BaseException | None], None]
+type _Done = Callable[[BaseException | None], None]
 
 
 class CommandQueue:

@@ -12,7 +12,7 @@ import msgspec
 from kvstore.ports.redis.engine.audience import Route
 from kvstore.store.redis.space import PREFIXES, prefix_of
 
-Message = tuple[bytes, bytes] | tuple[bytes, bytes, int]
+type Message = tuple[bytes, bytes] | tuple[bytes, bytes, int]
 """(channel, payload), with a `Route` as third item for SPUBLISH. A keyspace notification is stored once for
 both of its channels, as (key, event name, `Route`)."""
 

@@ -46,7 +46,7 @@ _PROMPT_S: Final = 0.005
 """If the current revisions are read this soon after a SUBSCRIBE arrived, the subscription starts at them.
 Asking the leaders what was published in so short a time would gain nothing."""
 
-Revisions = Sequence[int]
+type Revisions = Sequence[int]
 """One revision for each database, indexed by the database's number."""
 
 

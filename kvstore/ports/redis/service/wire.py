@@ -23,7 +23,7 @@ FLUSHDB. The client's node removes it, and writes the audit line, because only t
 NATIVE_DB: Final = 16
 """The number of the Redis database whose keys are the ordinary keys that the HTTP API also serves."""
 
-Command = Annotated[list[bytes], Meta(min_length=1)]
+type Command = Annotated[list[bytes], Meta(min_length=1)]
 """A command is its name, in upper or lower case, followed by its arguments."""
 
 
@@ -53,7 +53,7 @@ class Multi(msgspec.Struct, frozen=True, dict=True):
         return list(by_name.values())
 
 
-CommandOrMulti = Command | Multi
+type CommandOrMulti = Command | Multi
 
 
 def distinct_commands(command: CommandOrMulti) -> Sequence[Command]:
@@ -140,7 +140,7 @@ class NotRun(enum.IntEnum):
     """The pipeline needs subscriber counts that some node has not reported yet."""
 
 
-Replies = list[bytes] | NotRun
+type Replies = list[bytes] | NotRun
 """The encoded replies of a pipeline's first commands, or why none ran. The other commands have not run."""
 
 

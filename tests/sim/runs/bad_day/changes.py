@@ -9,7 +9,7 @@ from kvstore.types import META_SHARD, NodeId
 if TYPE_CHECKING:
     from tests.sim.runs.bad_day.scenario import BadDay
 
-Moment = Callable[[Replica], object]
+type Moment = Callable[[Replica], object]
 
 MOVE_MOMENTS: tuple[Moment, ...] = (
     lambda replica: replica.core.configuration.learners,

@@ -17,7 +17,7 @@ from itertools import chain
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 from msgspec.structs import replace
@@ -48,7 +48,6 @@ from tests.sim.world.threads import Program, sleep
 from tests.sim.world.world import EPOCH_S
 from tests.support.sim_files import SimFiles
 
-T = TypeVar("T")
 USERS = 3
 STANDBY_FAULTS = ("kill", "power_loss", "pause", "partition", "transfer")
 SCALED = {
@@ -284,7 +283,7 @@ class Copies(Scenario):
             raise Wrong(f"kvctl exits with {run.exit_code}: {run.said[-1]}")
         return run.shown
 
-    def _patiently(self, ask: Callable[[], T]) -> T:
+    def _patiently[T](self, ask: Callable[[], T]) -> T:
         until = self.world.now + PATIENCE_S
         while True:
             try:

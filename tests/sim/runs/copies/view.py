@@ -17,10 +17,10 @@ from tests.sim.runs.copies.ports import Failed, Ports
 from tests.sim.runs.copies.workload import COUNTER, DATABASES, LOCKS, SCRIPTS
 from tests.sim.world.threads import ThreadPoolExecutor
 
-Fields = dict[str, Any]
-View = dict[str, Fields]
+type Fields = dict[str, Any]
+type View = dict[str, Fields]
 """The fields of each thing, by a name such as `key k1`. A time that runs down is the field `left_ms`."""
-Things = Iterator[tuple[str, Fields]]
+type Things = Iterator[tuple[str, Fields]]
 
 UNIX_MS = re.compile(r" \d{13}\b")
 """When a stream's entry was delivered, or its consumer seen. The port derives these from idle times."""

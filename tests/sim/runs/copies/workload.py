@@ -12,7 +12,7 @@ from tests.sim.runs.copies.ports import ANN, ROOT, Failed, Ports
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.threads import sleep
 
-Action = Callable[["User"], object]
+type Action = Callable[[User], object]
 ACTIONS: dict[str, list[Action]] = {}
 """By the name of an op."""
 NOT_BY_CLIENTS = {

@@ -161,7 +161,7 @@ class EtcdLease:
             link.close()
 
 
-Hold = Lease | Lock | Job | EtcdLease
+type Hold = Lease | Lock | Job | EtcdLease
 HOLDS: dict[str, Callable[[PlanClient, str, float], Hold]] = {
     "lease": Lease,
     "etcd": EtcdLease,

@@ -64,7 +64,7 @@ TAKEN_AWAY = "it is taken away"
 """Why a replica halts when the operator decides a dispute."""
 CONVERSIONS = {each.__struct_config__.tag for each in (SeparateValues, IndexKeys)}
 
-Copy = tuple[ShardId, ReplicaId]
+type Copy = tuple[ShardId, ReplicaId]
 
 
 class NoHarm:

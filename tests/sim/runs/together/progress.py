@@ -26,7 +26,7 @@ SPLIT_SHARDS_MAX = 2
 """Splitting more would take as much processor time as the rest of the seed."""
 _STEP = Copier.step
 
-Job = Iterator[None]
+type Job = Iterator[None]
 """Yields until its work has ended."""
 
 

@@ -20,7 +20,7 @@ from tests.support.shares import few, few_rows
 N4, N5, N6 = NodeId("n4"), NodeId("n5"), NodeId("n6")
 STEP_S, END_S = 60.0, 180.0
 
-Step = Callable[[Script], bool]
+type Step = Callable[[Script], bool]
 
 
 # ---- looking inside

@@ -24,7 +24,7 @@ from tests.sim.stages.bank import OPENING, Bank, get, incr, put
 from tests.sim.stages.script import N1, N2, N3, Pending, unremembered
 from tests.support.shares import few
 
-Remove = Callable[[pytest.MonkeyPatch], None]
+type Remove = Callable[[pytest.MonkeyPatch], None]
 NODES = (N1, N2, N3)
 
 

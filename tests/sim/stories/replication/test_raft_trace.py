@@ -14,7 +14,7 @@ from tests.sim.world.world import World
 
 SHARD = ShardId(0)
 
-Line = dict[str, Any]
+type Line = dict[str, Any]
 
 EVENTS = {
     "init",

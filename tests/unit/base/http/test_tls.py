@@ -40,7 +40,7 @@ def port(files: PemFiles) -> TlsPort:
     return TlsPort(Certificate(files).accepting, plain_paths=frozenset({"/livez"}))
 
 
-Run = Callable[[Coroutine[None, None, None]], None]
+type Run = Callable[[Coroutine[None, None, None]], None]
 both_loops = pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 
 

@@ -27,7 +27,7 @@ from kvstore.client.coalesce import OPS_MAX
 from tests.support.live_cluster import SHARDS, Answer, Drop, LiveCluster, Seen, problem
 
 BOTH = pytest.mark.parametrize("kind", ["blocking", "asyncio"])
-Calls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]
+type Calls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from tests.support.shares import few
 from tests.support.tablets import MakeTablet, Tablet, make_engines
 
 KEYS = [b"a", b"a\x00", b"b", b"bb", b"c"]
-Change = tuple[int, int, bytes, bytes | None]
+type Change = tuple[int, int, bytes, bytes | None]
 
 
 class Model:

@@ -216,8 +216,8 @@ def sscan(database: Database, arguments: Arguments) -> Work[Reply]:
 
 # Unions, intersections and differences
 
-_Take = Callable[[bytes], object]
-_Operation = Callable[[Database, list[Members], _Take], Work[None]]
+type _Take = Callable[[bytes], object]
+type _Operation = Callable[[Database, list[Members], _Take], Work[None]]
 """A set operation passes each member of its result to the callback, possibly more than once."""
 
 

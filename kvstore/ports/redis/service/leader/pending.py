@@ -18,7 +18,7 @@ from kvstore.ports.redis.engine.table import COMMANDS, lookup
 from kvstore.ports.redis.service.wire import NATIVE_DB, Cancel, CommandOrMulti, Multi, Request
 from kvstore.store.redis.space import prefix_of
 
-RequestCall = UnloggedCall[Request | Cancel]
+type RequestCall = UnloggedCall[Request | Cancel]
 
 _AWAITED_KINDS: Final = {"lists": Kind.LIST, "sorted_sets": Kind.ZSET, "streams": Kind.STREAM}
 """Each family of blocking commands waits for one type of key. Keys of other types do not wake it."""
