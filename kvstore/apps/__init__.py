@@ -18,8 +18,6 @@ The packages:
 Loggers are named explicitly, because programs configure them by these names.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """A local copy of the documents under one prefix, like policies or experiments, fed by a watch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -3,8 +3,6 @@
 The first line is JSON with the prefix and the documents. The second line is the SHA-256 of the first.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import tempfile

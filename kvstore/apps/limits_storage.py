@@ -9,7 +9,7 @@ moving window as a sliding log, a sliding window counter as a sliding counter. T
 and `tls` are those of `Client`.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - `stepwise` edits annotations as strings
 
 import asyncio
 import time

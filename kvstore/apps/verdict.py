@@ -1,7 +1,5 @@
 """The result of a rate limit check."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

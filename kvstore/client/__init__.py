@@ -32,8 +32,6 @@ The modules:
     routes, session          the client's state: leaders, clocks, failed nodes, identities of writes
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING
 

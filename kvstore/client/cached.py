@@ -4,8 +4,6 @@ They are routed, retried and coalesced like operations on keys. But a cache is l
 changes, so its writes carry the leader's epoch (see `ApiCall.uses_leader_epoch`).
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from kvstore.client import arguments

@@ -12,8 +12,6 @@
 Changes of one key come in their order, each once. Each has a position, from which another watch can go on.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kvstore.client.item import Item

@@ -1,7 +1,5 @@
 """The clock for the expiry of leases and locks: monotonic, and running while the machine is suspended."""
 
-from __future__ import annotations
-
 import time
 
 _BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))

@@ -10,8 +10,6 @@ expired. Work that is already in progress at that moment is stopped only by the 
 must reject a fence lower than one it has seen.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable
@@ -25,7 +23,7 @@ from kvstore.client.transport import codec, probes, sites
 from kvstore.client.transport.codec import Garbled
 from kvstore.client.transport.exchange import CLIENT_CLOSED, Event, Reply, Sleep
 from kvstore.client.transport.place import Place
-from kvstore.client.transport.plan import ATTEMPT_S_MIN, ApiCall, ClientCore, Kind, Plan, T, execute
+from kvstore.client.transport.plan import ATTEMPT_S_MIN, ApiCall, ClientCore, Kind, Plan, execute
 from kvstore.client.transport.routes import Routes
 from kvstore.client.transport.session import Ticket
 from kvstore.errors import (

@@ -1,7 +1,5 @@
 """Reads the arguments of a client from the environment variables that kvctl reads."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Background watches, in a thread or a task, that keep an in-memory copy up to date."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """The result of a read. It is not in `results`, so that a program that only reads starts faster."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from kvstore.client import arguments

@@ -1,7 +1,5 @@
 """Decodes a page of a scan with msgspec, which builds its items several times as fast as Python code."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

@@ -1,7 +1,5 @@
 """A typed value that follows its key: `kv.typed(Settings).live("settings")`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import weakref

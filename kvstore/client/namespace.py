@@ -6,8 +6,6 @@ consists of forwarded methods, or fails when it reaches for the driver. No metho
 unnoticed.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 from collections.abc import Callable

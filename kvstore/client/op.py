@@ -6,7 +6,7 @@ Each function takes the arguments of the client's method of the same name, but s
     kv.commit([when("stock").value.ne("0")], then=[op.incr("stock", -1), op.put("order/7", "ann")])
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import json
 from functools import cache

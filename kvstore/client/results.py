@@ -1,7 +1,5 @@
 """The results of calls: plain values that do not refer to a client."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kvstore.client import arguments

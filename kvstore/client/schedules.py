@@ -1,7 +1,5 @@
 """The requests of periodic jobs. This module does no I/O. The nodes parse schedules and keep the time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple

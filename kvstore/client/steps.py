@@ -8,8 +8,6 @@ steps either. If it raised StopIteration, Python would turn that into a RuntimeE
 would reach the recursion limit sooner.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Generator
 from functools import wraps
@@ -68,7 +66,8 @@ ASYNC: Final = Runner(run_async, _sleep_async, Latch.wait_async)
 
 def stepwise[**P, R](steps: Callable[P, Steps[R]]) -> Callable[P, R]:
     """Turn steps into a method that runs them with its object's `_runner`. The return type is that of the
-    blocking class. The asyncio class wraps a public method with `awaited`, as in `base/__init__.py`."""
+    blocking class. The asyncio class wraps a public method with `awaited`, as in `base/__init__.py`.
+    The module of the steps needs `from __future__ import annotations`."""
     # Replace `Steps[X]` by `X`, so that `help` and `inspect.signature` show what the caller gets.
     steps.__annotations__["return"] = steps.__annotations__["return"].removeprefix("Steps[")[:-1]
 

@@ -4,8 +4,6 @@ This module uses logging and OpenTelemetry only if the program has imported them
 have configured them.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -2,7 +2,7 @@
 
 # ruff: noqa: ASYNC109 - the timeout of a call covers its retries and is sent to the server.
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import inspect
 from collections.abc import Callable

@@ -1,8 +1,6 @@
 """Converts dataclasses, msgspec structs and pydantic models to JSON and back. Only this module knows these
 libraries' rules. It imports pydantic only for a type of pydantic's."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from codecs import BOM_UTF8

@@ -8,8 +8,6 @@ If a stranger might be an edited copy of an object with unknown fields, the upda
 `is_admin` must neither pass to another object nor vanish. `docs/guides/typed.md` has the rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator
 from typing import Any, Final, NamedTuple
 

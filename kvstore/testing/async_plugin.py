@@ -1,7 +1,7 @@
 """The `async_kv` fixture. This module is loaded after all other plugins, so that it can tell whether
 pytest-asyncio is in use."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import asyncio
 import sys

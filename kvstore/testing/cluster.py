@@ -1,7 +1,5 @@
 """A new cluster of real node processes for one test."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import sys

@@ -4,8 +4,6 @@ Imports are most of the time that a node takes to start. The server kills its no
 none outlives the tests, however they end. Requests and answers are lines of JSON.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

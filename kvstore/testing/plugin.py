@@ -1,6 +1,6 @@
 """The pytest plugin. Each fixture imports what it needs, so that other tests do not pay for it."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import os
 from collections.abc import Callable, Iterator, Mapping

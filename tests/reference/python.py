@@ -3,6 +3,7 @@
 import ast
 import inspect
 import re
+from annotationlib import Format, get_annotations
 
 from kvstore import apps, client
 from kvstore.apps.limits.limiter import BYTES_MAX
@@ -266,7 +267,7 @@ def is_awaited(kind, name):
     code = getattr(member, "__code__", None)
     if code is None:
         return False
-    is_declared = str(member.__annotations__.get("return")).startswith("Coroutine[")
+    is_declared = get_annotations(member, format=Format.STRING).get("return", "").startswith("Coroutine[")
     return is_declared or bool(code.co_flags & inspect.CO_COROUTINE)
 
 

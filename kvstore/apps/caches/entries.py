@@ -4,8 +4,6 @@ A *fill* stores a value that was loaded after a miss. It must fail if the entry 
 load began, because the value may be older than the change that caused the delete.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """Single-flight loading: concurrent callers that want the same key share one load."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Hashable

@@ -1,7 +1,5 @@
 """A cache in this process."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import time

@@ -1,8 +1,6 @@
 """Decides what a shared cache does while the store is unreachable. With `on_outage="open"` it bypasses the
 store, and reads are misses. With "closed" the errors are raised."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -5,8 +5,6 @@ is stored as the prefix `TYPED` and a JSON document in which each non-scalar is 
 it imports no module and calls no `__init__`; structs and pydantic models run their own checks.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import json

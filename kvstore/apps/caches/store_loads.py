@@ -1,7 +1,5 @@
 """Loads missing values and writes them to the store, without overwriting this process's newer writes."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Hashable

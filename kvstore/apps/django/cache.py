@@ -5,8 +5,6 @@
 `LOCATION` is the prefix of the keys. The client is made by `Client.from_env(**OPTIONS)`.
 """
 
-from __future__ import annotations
-
 import pickle  # noqa: TID251 - Django's callers may cache any object; a grant must guard the prefix
 import re
 import warnings

@@ -4,8 +4,6 @@ Django's own engine takes any error of the cache for "no session", and so delete
 raises the error: the request fails, and the user stays logged in.
 """
 
-from __future__ import annotations
-
 import logging
 from pickle import UnpicklingError  # noqa: TID251 - only its error
 from typing import Any, Final

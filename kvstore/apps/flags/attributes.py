@@ -1,7 +1,5 @@
 """Converts the attributes that a program passes to values that the conditions of a target can compare."""
 
-from __future__ import annotations
-
 import logging
 import re
 from contextlib import suppress

@@ -1,6 +1,6 @@
 """Flags and experiments of the cluster, evaluated in this process."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import asyncio
 import json

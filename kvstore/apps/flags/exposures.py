@@ -1,8 +1,6 @@
 """Passes exposures (a user was given a variant) to the application's `on_exposure` callback. Exceptions from
 the callback are logged, not raised."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

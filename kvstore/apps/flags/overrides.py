@@ -1,7 +1,5 @@
 """Lets a test decide what flags and experiments return, without a cluster."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from functools import wraps

@@ -1,7 +1,5 @@
 """Sends rate-limit checks to the cluster, and tells the circuit breaker whether it answered."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from kvstore.apps.breaker import ELECTION_S, SILENCE_S, CircuitBreaker

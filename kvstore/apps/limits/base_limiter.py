@@ -1,6 +1,6 @@
 """What `AsyncLimiter` and `BlockingLimiter` share: following the policies, and asking the cluster."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress

@@ -1,6 +1,6 @@
 """The limiter for the cluster's policies, for threads."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import threading
 from functools import partial

@@ -5,8 +5,6 @@ for their *turn*. A request's timeout begins when it is sent, and a busy event l
 request that waits for a shard's leader gives up its turn, and takes a new one for each retry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

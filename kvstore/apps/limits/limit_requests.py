@@ -1,7 +1,5 @@
 """Builds the client calls for the routes under `/v1/limits/`. It does not send them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 

@@ -1,6 +1,6 @@
 """A rate limiter in this process."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import logging
 import threading

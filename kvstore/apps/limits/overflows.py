@@ -1,7 +1,5 @@
 """Counts and logs the requests for which the counters in this process had no room."""
 
-from __future__ import annotations
-
 import logging
 import math
 from typing import Final

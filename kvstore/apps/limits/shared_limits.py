@@ -5,8 +5,6 @@ An allowance is quota that the cluster has charged in advance, and that this pro
 shadow policy only reports what it would have rejected.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Mapping

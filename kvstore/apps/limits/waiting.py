@@ -4,8 +4,6 @@ Rejected callers queue up, and only the first of a queue asks again. So a cheap 
 expensive one, and many waiting threads or tasks of a process load the cluster no more than one does.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import threading

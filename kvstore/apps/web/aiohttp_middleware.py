@@ -1,7 +1,5 @@
 """Rate-limiting middleware for aiohttp."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Rate-limiting middleware for ASGI applications: FastAPI, Starlette, Django, Quart."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import Any
 

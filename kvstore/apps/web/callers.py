@@ -1,7 +1,5 @@
 """Finds the client address of a request: the rightmost hop that is not a trusted proxy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network

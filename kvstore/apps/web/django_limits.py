@@ -1,7 +1,5 @@
 """Rate limits for Django, which see `request.user`: a decorator for views, and a class for `MIDDLEWARE`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import wraps

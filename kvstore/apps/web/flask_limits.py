@@ -1,7 +1,5 @@
 """Rate limits for Flask views, which see the user that the application has authenticated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any, Unpack, cast

@@ -1,7 +1,5 @@
 """Puts a verdict into a response that the application, `on_refused` or another limit has made."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Helpers for the web middlewares: find a request's endpoint and client address, and build a rejection."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """The rate-limiting logic that all web middlewares, decorators and dependencies share."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,6 +1,6 @@
 """Rate-limiting middleware for WSGI applications: Flask, Django, Bottle."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 from collections.abc import Callable, Iterable
 from http import HTTPStatus

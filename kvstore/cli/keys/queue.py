@@ -19,7 +19,7 @@ from kvstore.client import steps
 from kvstore.client.base.scheduler import Scheduler
 from kvstore.client.clock import claim_s
 from kvstore.client.queue_takes import Taking
-from kvstore.client.queues import Listed, QueueCalls
+from kvstore.client.queues import HeldItem, QueueCalls, QueueItem
 from kvstore.client.schedules import Schedule, ScheduleCalls, declaration
 from kvstore.client.transport.plan import ApiCall
 
@@ -281,7 +281,7 @@ def _show_items(settings: Settings, name: str, state: str) -> None:
     settings.show_rows("items", rows, ("id", "deliveries", "value", "error"))
 
 
-def _items(
+def _items[Listed: (QueueItem, HeldItem)](
     settings: Settings, page: Callable[[str | None], ApiCall[tuple[list[Listed], str | None]]]
 ) -> Iterator[Listed]:
     cursor, seen = None, set[int]()  # A renewal can move a running item to a later page.

@@ -1,7 +1,5 @@
 """Wraps the methods that `AsyncClient` shares with `Client` as `async def` (see `base/__init__.py`)."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Coroutine
 from functools import update_wrapper, wraps

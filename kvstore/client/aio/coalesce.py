@@ -4,8 +4,6 @@ A *coalescing queue* tracks the requests in flight to one node. A *group* holds 
 those requests, to be sent together.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

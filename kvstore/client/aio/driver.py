@@ -5,8 +5,6 @@ A plan is a generator that yields I/O requests, called effects; see `client/tran
 
 # mypy: disable-error-code="override"
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Coroutine

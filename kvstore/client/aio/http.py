@@ -1,7 +1,5 @@
 """The connection pool of the asyncio client. It turns socket errors into `Failure`s."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A clock for timeouts that must not blame the store for a busy event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,6 +1,6 @@
 """The lock object of the asyncio client, and the loop by which `lead` campaigns again after a loss."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import asyncio
 import inspect

@@ -2,7 +2,7 @@
 
 # ruff: noqa: ASYNC109 - how long a caller waits for a change is part of the interface.
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The tasks of `AsyncQueue.work`."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

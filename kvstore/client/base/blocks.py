@@ -5,8 +5,6 @@ leave a block in another thread than they entered it in. But a `with` statement 
 same frame, and an `ExitStack` with the same list of callbacks.
 """
 
-from __future__ import annotations
-
 import contextlib
 from types import FrameType
 from typing import NamedTuple

@@ -4,7 +4,7 @@ Modules that a plain put or get does not need are imported where they are used. 
 start time of a one-shot program. Other programs load them in advance: see `client/eager.py`.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import math
 import os

@@ -4,7 +4,7 @@
 leadership that the client holds, and that expires unless it is renewed.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What the lock objects of both clients share. A semaphore and an election are such objects too."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

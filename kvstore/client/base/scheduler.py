@@ -1,7 +1,5 @@
 """Declares a schedule again at each of its slots, for both clients and for kvctl."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any, Final

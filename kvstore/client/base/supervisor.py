@@ -2,8 +2,6 @@
 
 Each of them acquires a leadership or an item, runs the user's code while it holds that, and begins again."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

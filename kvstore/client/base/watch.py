@@ -4,7 +4,7 @@ The watch's logic is a *plan* (`watching.py`): a generator that yields I/O reque
 subclasses perform those effects.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 from collections import deque
 from typing import TYPE_CHECKING, Protocol

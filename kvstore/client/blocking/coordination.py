@@ -3,8 +3,6 @@
 A claim is a lease, lock or leadership that the client holds, and that expires unless it is renewed.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import TYPE_CHECKING
 

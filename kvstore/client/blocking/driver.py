@@ -3,8 +3,6 @@
 A plan is a generator that yields I/O requests, called effects; see `client/transport/plan.py`.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable, Generator, Iterator

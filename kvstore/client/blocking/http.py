@@ -1,7 +1,5 @@
 """The connection pool of the blocking client. It turns socket errors into `Failure`s."""
 
-from __future__ import annotations
-
 import errno
 import os
 import select

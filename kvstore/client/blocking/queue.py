@@ -1,6 +1,6 @@
 """Work queues of the blocking client. A thread renews each item that is held for more than a moment."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import threading
 from collections.abc import Callable, Iterator

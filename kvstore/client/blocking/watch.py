@@ -1,6 +1,6 @@
 """Watches of the blocking client."""
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import math
 from collections.abc import Iterator

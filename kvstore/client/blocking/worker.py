@@ -1,7 +1,5 @@
 """The threads of `Queue.work`. The calling thread enforces their time limit."""
 
-from __future__ import annotations
-
 import inspect
 import threading
 from collections.abc import Callable

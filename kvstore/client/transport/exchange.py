@@ -4,8 +4,6 @@ The logic is written as *plans*: generators that yield *effects*, such as `Send`
 effect and answers it with an `Event`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 from enum import Enum
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 A general HTTP library would cost several times as much CPU as the rest of a call.
 """
 
-from __future__ import annotations
-
 from kvstore.client.transport.exchange import Request
 
 HEAD_BYTES_MAX = 1 << 17

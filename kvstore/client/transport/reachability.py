@@ -5,8 +5,6 @@ calls prefer the endpoints, and the announced addresses that have answered. One 
 while its probes time out or meet another cluster.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Generator, Iterable
 from inspect import GEN_CLOSED, getgeneratorstate

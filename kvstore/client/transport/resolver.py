@@ -1,7 +1,5 @@
 """Resolves host names in a background thread, because `getaddrinfo` has no timeout."""
 
-from __future__ import annotations
-
 import encodings.idna  # noqa: F401 - `getaddrinfo` would import it in the thread
 import math
 import socket

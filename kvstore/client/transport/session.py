@@ -8,8 +8,6 @@ waiting.
 This module does no I/O and draws no random numbers: the caller supplies the session names.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -6,8 +6,6 @@ a *survey* of the endpoints, which runs in the background while the client is in
 connections, because an open one outlives a change in DNS or in a load balancer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A token that is kept in a file, and may be replaced there while the client runs."""
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

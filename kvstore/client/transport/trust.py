@@ -1,7 +1,5 @@
 """Builds a client's TLS settings. The TLS modules are imported only if the endpoints use TLS."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING
 

@@ -28,7 +28,7 @@ from kvstore.service.documents.operations import Documents
 from kvstore.store import commands
 from kvstore.store.counters import ops
 from kvstore.store.counters.apply import taken_of
-from kvstore.store.ops import BaseOp, R
+from kvstore.store.ops import BaseOp
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import Ok
 

@@ -6,6 +6,7 @@ that now has its first hash token.
 """
 
 import logging
+from itertools import batched
 from typing import Final, NamedTuple
 
 from kvstore.base.runtime.promises import Promise, gather, spawn
@@ -18,8 +19,8 @@ from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
 from kvstore.store.majority_loss.ops import EndRecovery, Settle
 from kvstore.store.majority_loss.queries import Txns, Written
-from kvstore.store.ops import BaseOp, R
-from kvstore.store.queries import A, Query
+from kvstore.store.ops import BaseOp
+from kvstore.store.queries import Query
 from kvstore.store.restore.apply import SETTLING
 from kvstore.store.restore.queries import FindRestore
 from kvstore.store.results import Ok
@@ -71,9 +72,9 @@ class ClosedShards:
         ]
         await gather(
             [
-                spawn(self._write(shard, Settle(closed[shard], list(ops[first : first + OPS_MAX]))))
+                spawn(self._write(shard, Settle(closed[shard], list(some))))
                 for shard, ops in decisions.items()
-                for first in range(0, len(ops), OPS_MAX)
+                for some in batched(ops, OPS_MAX, strict=False)
             ]
         )
         for torn, keys in rows:

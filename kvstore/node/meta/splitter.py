@@ -22,7 +22,7 @@ from kvstore.placement import Placement, ShardMap
 from kvstore.placement.balancer import Observation
 from kvstore.placement.splits import Splits, advanced, to_retire
 from kvstore.store import commands
-from kvstore.store.ops import BaseOp, R
+from kvstore.store.ops import BaseOp
 from kvstore.store.results import Ok
 from kvstore.store.splits.ops import HAS_PREPARED, IS_CLOSED, IS_PINNED, NO_OBSTACLE, OTHER_MEMBERS, Seal
 from kvstore.store.txn.ops import Pause

@@ -45,7 +45,7 @@ from kvstore.node.replication.routing.held_replies import HeldReplies
 from kvstore.node.replication.routing.leaders import KnownLeaders
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.store import queries
-from kvstore.store.queries import A, WaitingQuery
+from kvstore.store.queries import WaitingQuery
 from kvstore.store.results import CommandResult
 from kvstore.types import NodeId, ShardId
 from kvstore.wire import peer

@@ -17,7 +17,7 @@ from kvstore.base.runtime.promises import gather, spawn
 from kvstore.errors import ShardSealed
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.placement import ShardMap
-from kvstore.store.queries import A, Query
+from kvstore.store.queries import Query
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:
