@@ -10,6 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import batched
 from pathlib import Path
 
 import msgspec
@@ -289,8 +290,7 @@ class _Run:
         if not self._wrong:  # The cluster has healed, so only a slow machine can cause delays.
             for caller in self._callers:
                 caller.timeout_s = self._plan.heal_s
-        for start in range(0, len(reads), len(self._callers)):
-            chunk = reads[start : start + len(self._callers)]
+        for chunk in batched(reads, len(self._callers), strict=False):
             await asyncio.gather(*(read(caller) for read, caller in zip(chunk, self._callers, strict=False)))
         self._phases.append(("final reads", begun, _now()))
         self._say(f"read {len(reads)} keys or groups at the end")

@@ -8,6 +8,7 @@ import random
 import tempfile
 import time
 from collections.abc import Callable
+from itertools import batched
 
 from kvstore.files import OsFiles
 from kvstore.store import Machine, commands
@@ -35,8 +36,7 @@ def measure(parent: Tablet, key_count: int, value_bytes: int, put_count: int) ->
     def put(numbers: list[int]) -> float:
         """Returns the microseconds that the apply of one put took."""
         took_s = 0.0
-        for first in range(0, len(numbers), PUTS_PER_ENTRY):
-            some = numbers[first : first + PUTS_PER_ENTRY]
+        for some in batched(numbers, PUTS_PER_ENTRY, strict=False):
             ops = [commands.put(b"key:%09d" % number, rng.randbytes(value_bytes)) for number in some]
             entry = parent.entry([commands.encode(None, ops)])
             took_s += seconds(lambda entry=entry: parent.machine.apply([entry]))

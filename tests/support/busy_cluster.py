@@ -9,6 +9,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import batched
 
 from chaos.callers import Caller
 from chaos.checkers.explain import core_of, explanation
@@ -56,8 +57,7 @@ class BusyCluster:
 
     async def read_everything(self) -> None:
         reads = self.workload.final_reads()
-        for start in range(0, len(reads), len(self.callers)):
-            chunk = reads[start : start + len(self.callers)]
+        for chunk in batched(reads, len(self.callers), strict=False):
             await asyncio.gather(*(read(caller) for read, caller in zip(chunk, self.callers, strict=False)))
 
     def close(self) -> None:

@@ -5,6 +5,7 @@ off belongs to the first user that uses it.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import batched
 from typing import Any, Final
 
 from kvstore.base.runtime.promises import Promise, gather, spawn
@@ -46,8 +47,8 @@ async def uses_of(router: Router, lease_ids: Sequence[bytes], deadline: float) -
     uses: dict[bytes, LeaseUse] = {}
 
     async def read(part: Part) -> None:
-        for first in range(0, len(part.positions), LEASES_PER_QUERY):
-            ids = [distinct[position] for position in part.positions[first : first + LEASES_PER_QUERY]]
+        for positions in batched(part.positions, LEASES_PER_QUERY, strict=False):
+            ids = [distinct[position] for position in positions]
             answer = await router.read(part.shard, LeaseUses(ids), "linearizable", deadline)
             for lease_id, use in zip(ids, answer.value, strict=True):
                 if use is not None:

@@ -1,6 +1,7 @@
 """Exactly-once writes: the result of a retry, when results are forgotten, and that nothing is applied
 twice."""
 
+from itertools import batched
 from typing import Any
 
 import pytest
@@ -332,8 +333,8 @@ def test_pitfall_38_each_write_applies_exactly_once(make_tablet: MakeTablet) -> 
         )
         for number in range(10_000)
     ]
-    for at in range(0, len(one_shot), 500):
-        tablet.apply(*one_shot[at : at + 500])
+    for some in batched(one_shot, 500, strict=False):
+        tablet.apply(*some)
     tablet.run_as(RequestIdentity(SESSION, 10, 0), *([commands.incr(b"n")] * 3))
     tablet.reopen()
     for sequence in (1, 4, 9):
