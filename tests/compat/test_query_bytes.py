@@ -42,9 +42,7 @@ from kvstore.store.leases.queries import (
 )
 from kvstore.store.locks.queries import (
     FindClaim,
-    FindHolder,
     FindQueue,
-    HolderAnswer,
     LastHold,
     Member,
     QueueAnswer,
@@ -103,7 +101,6 @@ SENT = [
     (KeysOutside([(b"l", 1)], [b"a"]), ("lease_keys_outside", [(b"l", 1)], [b"a"])),
     (EndedLeases(0, 5), ("lease_ends", 0, 5)),
     (FindClaim(b"n", b"c"), ("claim", b"n", b"c")),
-    (FindHolder(b"n"), ("holder", b"n")),
     (FindQueue(b"n", 5), ("lock_queue", b"n", 5)),
     (
         RedisSizes(3, b"p", b":", RedisPosition(b"k", b"g", ((b"m", b"m1"),))),
@@ -166,8 +163,6 @@ def test_a_query_keeps_its_bytes_and_gets_the_answer_that_it_declares(query, sen
 @pytest.mark.parametrize(
     ("query", "answer", "sent"),
     [
-        (FindHolder(b"n"), HolderAnswer(b"v", 3, 900, 0), [b"v", 3, 900, 0]),
-        (FindHolder(b"n"), HolderAnswer(b"v", 3, 900, 0, 2, []), [b"v", 3, 900, 0, 2, []]),
         (
             FindQueue(b"n", 5),
             QueueAnswer([Member(b"v", 3, 900, 7)], [Member(b"w", 0, 800, None)], 1, 1),

@@ -735,8 +735,6 @@ def access_on(router: Any, runtime: Any) -> Access:
     """The access state of a node whose copy of the meta shard is up to date."""
     cluster_map = ClusterMap({}, ClusterSettings(3, 8))
     cluster_map.revision = 1
-    features = Features()
-    features.rise(SUPPORTED)
     return Access(router, runtime, MetaRecords(router, runtime), cluster_map, lambda: "")
 
 

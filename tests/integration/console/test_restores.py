@@ -134,11 +134,3 @@ def test_the_list_of_versions_says_where_it_ends(page, api):
         press(page, "Earlier versions")
     shows(page, "only the newest 50 versions")
     expect(page.locator(".versions li")).to_have_count(50)
-
-
-def test_a_cluster_that_cannot_find_deletions_yet_says_so(page):
-    refusal = {"status": 501, "code": "unsupported", "detail": "finding a deleted key needs feature level 9"}
-    page.route("**/v1/deletion?*", lambda route: route.fulfill(status=501, json=refusal))
-    page.goto("#/key?key=never")
-    shows(page, "This key does not exist, and finding a deleted key needs feature level 9.")
-    shows(page, "Live")

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from kvstore import levels
 from kvstore.base.http.messages import Response
 from kvstore.node.replication.routing.staleness import UNKNOWN_AGE_S
 from kvstore.types import NodeId
@@ -40,8 +39,6 @@ class Downtime:
 
     def check(self) -> list[str]:
         cluster, rng = self._cluster, self._rng
-        if not all(each.node.features.has(levels.DOWNTIME) for each in cluster.processes.values()):
-            return []
         began_at = self._world.now
         lease = self._ask("POST", "/v1/leases", b'{"id":"downtime","ttl":%d}' % LEASE_S)
         counters = [key for key in self._keys("count") if _is_ok(self._increment(key))]

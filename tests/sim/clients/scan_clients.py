@@ -17,7 +17,6 @@ from random import Random
 from typing import Any
 
 from chaos.history import Outcome
-from kvstore import levels
 from kvstore.base.encoding import api
 from kvstore.base.http.messages import Response
 from tests.sim.clients.caller import Ask, Attempt, Caller, parse
@@ -101,8 +100,6 @@ class Auditor(Caller):
         self.tellers = tellers
         self.wrong: list[str] = []
         self.arrives_at = 0.0
-        self._is_upgraded = False
-        """Whether every node has learned of the feature level, also one that was down when it rose."""
         self._is_promised = False
         """Whether the current scan must show one state."""
         self._floors: dict[str, int] = {}
@@ -125,10 +122,8 @@ class Auditor(Caller):
     # ---- scans -----------------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        processes = map(self.cluster.processes.get, self.cluster.node_ids())
-        self._is_upgraded |= all(each and each.node.features.has(levels.WHOLE_CUTS) for each in processes)
         consistency = self.rng.choice(("linearizable", "linearizable", "linearizable", "lease", "stale"))
-        self._is_promised = self._is_upgraded and consistency != "stale"
+        self._is_promised = consistency != "stale"
         self._floors = {teller.done: teller.acknowledged for teller in self.tellers}
         self._items, draw = {}, self.rng.random()
         options = f"&consistency={consistency}&limit={self.rng.choice((8, 16, 100))}"

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.base.encoding import api
 from kvstore.client import Compacted, Delete, Expire, InvalidArgument, Progress, Put, Resynced, Unavailable
 from kvstore.client.transport.exchange import Fault, Open, Receive, Send, Sleep
 from kvstore.client.watching import OPEN_S_MAX, SILENCE_S_MAX, Watched, WatchOptions, watched
@@ -207,20 +206,6 @@ def test_the_snapshot_of_several_keys_is_one_scan() -> None:
     assert script.send.request.target == "/v1/kv?limit=500&cursor=more&key=a&key=b%2Fc"
     script.reply(200, {"items": [], "next": None, "pos": "p3"})
     assert script.emitted == [Resynced((), "p3")]
-
-
-@pytest.mark.parametrize(("status", "code"), [(400, "invalid-argument"), (501, "unsupported")])
-def test_a_cluster_that_scans_only_ranges_gives_the_other_keys_by_gets(status: int, code: str) -> None:
-    """A node of 0.9 does not know the parameter, and a newer one refuses it at level 8."""
-    script = WatchScript(known_core(), Watched(b"a", more_keys=(b"b",)), WatchOptions(5.0, has_snapshot=True))
-    script.reply(status, {"code": code, "status": status, "detail": "key"})
-    assert script.send.request.target == "/v1/kv?start=a&end=a%00&limit=500"
-    script.reply(200, {"items": [], "next": None, "pos": (pos := api.seal("pos", [7]))})
-    assert script.send.request.target == "/v1/batch"
-    script.reply(200, {"results": [{"status": 200, "value": "v", "revision": 7}]})
-    [snapshot] = script.emitted
-    assert isinstance(snapshot, Resynced)
-    assert ([item.key for item in snapshot.items], snapshot.pos) == ([b"b"], pos)
 
 
 def test_a_listing_that_is_overtaken_by_compaction_begins_anew() -> None:

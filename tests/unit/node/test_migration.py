@@ -31,7 +31,7 @@ def test_a_lone_node_waits_for_no_other():
 @pytest.mark.parametrize("needs_majority", [True, False])
 @pytest.mark.parametrize(
     ("older", "release"),
-    [(hello(0, 0), "0.1.0"), (hello(4, 4, "0.5.0"), "0.5.0"), (hello(4, levels.OLDEST, "0.9.0"), "0.9.0")],
+    [(hello(0, 0), "0.1.0"), (hello(4, 4, "0.5.0"), "0.5.0"), (hello(8, levels.OLDEST, "0.10.0"), "0.10.0")],
 )
 def test_one_older_member_stops_a_majority_and_the_operator(older, release, needs_majority):
     found = obstacles("n1", 0, {"n2": WAITS, "n3": older}, needs_majority=needs_majority)

@@ -92,11 +92,11 @@ def test_what_the_cluster_refuses_is_reported_and_ends_the_command(cluster: Proc
     assert join.configuration(join.Contact(place), N2, data, {}, {}).node(N2), "the directory is still of use"
 
 
-@pytest.mark.parametrize("routes", [{}, {"feature_level": 7}])
+@pytest.mark.parametrize("routes", [{}, {"feature_level": 8}])
 def test_a_node_does_not_enter_a_cluster_below_the_oldest_level(tmp_path, monkeypatch, routes):
     answers = {"/v1/info": {"cluster": "demo", "node": "n1"}, "/v1/routes": routes}
     monkeypatch.setattr(join, "_ask", lambda contact, method, path, body: (200, answers[path], "127.0.0.1"))
-    with pytest.raises(Fatal, match="below feature level 8"):
+    with pytest.raises(Fatal, match="below feature level 9"):
         join.configuration(join.Contact("127.0.0.1:1"), N2, str(tmp_path / "n2"), {}, {})
     assert not (tmp_path / "n2").exists()
 

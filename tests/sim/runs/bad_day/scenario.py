@@ -6,7 +6,7 @@ One client writes new keys throughout, and links are reset. `changes.py` leads u
 has the operator's procedures, and `oracle.py` says what must be left afterwards. In some runs the
 disks fill up instead (`full_disks.py`).
 
-The loss comes at any feature level from 1 on. Survivors may have lost their log or tablets too, and may
+The loss comes at either feature level. Survivors may have lost their log or tablets too, and may
 crash during the recovery. Besides the oracle, this must hold:
 
 - All nodes make the same plan, and it says "no copy is left" only if no survivor had the shard or an

@@ -3,7 +3,6 @@
 from functools import partial
 from typing import Any
 
-from kvstore import levels
 from tests.sim.runs.together.holding import TTL_S
 from tests.sim.runs.together.part import Part
 from tests.sim.world.threads import Future, sleep
@@ -79,8 +78,6 @@ class Freeing(Part):
         return status == 200
 
     def finish(self) -> None:
-        if self.site.levels() != {levels.LOCK_CARE}:
-            return
         path, granted = f"{PATH}-at-last", Future()
         fence = self.site.json("POST", path, CLAIM)["fence"]
         self.site.program.spawn(lambda: granted.settle(self.site.json("POST", path, CLAIM | {"wait": "2s"})))

@@ -4,7 +4,6 @@ from typing import Any
 
 from chaos.checkers.schedules import check_schedules
 from chaos.history import History
-from kvstore import levels
 from tests.sim.runs.together.part import Part
 from tests.sim.world.world import EPOCH_S
 
@@ -39,7 +38,7 @@ class Scheduling(Part):
                 self.cluster.count("periodic jobs")
 
     def finish(self) -> None:
-        cursor = "" if self.site.levels() == {levels.SCHEDULES} else None
+        cursor: str | None = ""
         while cursor is not None:
             operation = self._history.invoke(0, "periodic_jobs", QUEUE, None, self.world.now)
             if page := self.site.json("GET", f"/v1/queues/{QUEUE}/waiting{cursor}"):

@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from kvstore import levels
+from kvstore.service.coordination.locks import Queue
+from kvstore.store.locks.ops import Stamp
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, Pending, Script
 
@@ -105,20 +106,16 @@ def test_times_and_fences_outlast_a_failover_and_a_split_and_reach_a_node_withou
     script.check()
 
 
-def test_level_8_shows_what_it_knows_and_frees_only_after_the_upgrade() -> None:
-    script = started(level=levels.OLDEST)
+def test_entries_from_before_level_9_have_no_times_and_can_be_freed(monkeypatch: pytest.MonkeyPatch) -> None:
+    script, write = started(), Queue.write
+
+    def without_stamp(queue: Queue, all_ops: list[Any], deadline: float) -> Any:
+        return write(queue, [op for op in all_ops if not isinstance(op, Stamp)], deadline)
+
+    monkeypatch.setattr(Queue, "write", without_stamp)
     fence, _ = granted(ask_for(script, "ann"))["fence"], ask_for(script, "bob")
-    before = shown(script)
-    assert [before[field] for field in ("value", "held_ms", "waiting", "waiters")] == ["ann", None, 1, None]
-    refusal = script.ask(N1, "DELETE", f"{PATH}?fence={fence}")
-    assert (refusal.status, levels.ADVICE in refusal.body.decode()) == (501, True)
-    for name in (N1, N3, N2):
-        script.cluster.machines[name].supported = levels.LOCK_CARE
-        script.kill(name)
-        script.restart(name)
-        script.run(3.0)
-    assert script.ask(N1, "POST", "/v1/cluster/upgrade").status == 200
-    script.run(3.0)
+    monkeypatch.undo()
+    assert [shown(script)[field] for field in ("value", "held_ms", "waiting")] == ["ann", None, 1]
     assert shown(script)["waiters"] == [{"value": "bob", "waited_ms": None}]
     assert (free(script, fence), shown(script)["value"]) == (200, "bob")
     script.check()

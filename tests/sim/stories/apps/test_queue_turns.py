@@ -6,7 +6,6 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.base.runtime.promises import Promise
-from kvstore.node.features import LEVELS
 from kvstore.node.txn.coordinator import Transactions
 from kvstore.store.queues import queries
 from tests.sim.runs.bad_day.full_disks import leave_free
@@ -121,12 +120,10 @@ def test_a_cancel_waits_for_a_prepared_acknowledgement():
 
 
 def test_a_delay_goes_on_after_a_restart():
-    """By the saved shard clock, and from level 9 on by the wall clock."""
-    for level in LEVELS:
-        mail = Mail(level=level)
-        mail.fill("a", delay=60)
-        mail.run(45.0)
-        mail.kill(N1)
-        mail.restart(N1)
-        mail.run(3.0)
-        assert 12_000 <= mail.listed("delayed")[0]["due_in_ms"] <= 25_000
+    mail = Mail()
+    mail.fill("a", delay=60)
+    mail.run(45.0)
+    mail.kill(N1)
+    mail.restart(N1)
+    mail.run(3.0)
+    assert 12_000 <= mail.listed("delayed")[0]["due_in_ms"] <= 25_000

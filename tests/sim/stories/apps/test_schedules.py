@@ -9,7 +9,6 @@ import pytest
 
 from chaos.checkers.schedules import check_schedules, slots_of
 from chaos.history import History, Operation
-from kvstore import levels
 from kvstore.service.coordination import schedules
 from tests.sim.stages.mail import Mail
 from tests.sim.stages.script import N1, N2, N3
@@ -198,7 +197,6 @@ def test_mistakes_are_refused_by_name_before_the_first_slot():
         assert word in declare(mail, **fields)["detail"]
     assert listed(mail)["schedules"] == []
     assert mail.ask(N1, "PUT", "/v1/kv/_kvstore/queues/s/%7Bmail%7D/tick", b"{}").status == 400
-    assert levels.ADVICE in declare(Mail(level=levels.OLDEST))["detail"]
 
 
 @pytest.mark.slow

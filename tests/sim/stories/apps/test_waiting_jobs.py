@@ -6,15 +6,13 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore import levels
 from kvstore.base.runtime.promises import Promise
 from kvstore.node.txn.coordinator import Transactions
 from kvstore.store.queues import queries
-from kvstore.store.queues.layout import Layout, Summary, encoded
 from tests.sim.runs.bad_day.full_disks import leave_free
 from tests.sim.stages.mail import ONCE, Mail
 from tests.sim.stages.script import N1, N2
-from tests.sim.stages.standby import Mirror, Standby, cut, keys
+from tests.sim.stages.standby import Mirror, Standby
 
 
 def with_gaps(**options):
@@ -140,21 +138,3 @@ def test_a_standby_follows_cancels_and_runs_the_rest_after_its_promotion():
     assert waiting_count(standby) == 2
     assert values(standby.json("POST", "/v1/queues/mail/take") for _ in "12") == "ae"
     standby.check()
-
-
-def test_level_8_cancels_as_before_and_refuses_what_is_new():
-    mail = Mail(level=levels.OLDEST)
-    [fresh], [delayed] = mail.fill("a"), mail.fill("b", delay="1h")
-    assert [cancel(mail, each["id"]) for each in (fresh, delayed)] == [False, True]
-    for method, action in (("GET", "waiting"), ("POST", f"cancel?id={fresh['id']}&if_unstarted=1")):
-        refusal = mail.ask(N1, method, f"/v1/queues/mail/{action}")
-        assert (refusal.status, levels.ADVICE in refusal.body.decode()) == (501, True)
-
-
-def test_a_standby_at_level_8_refuses_a_queue_with_gaps():
-    standby, key = Standby(nodes=1, level=levels.OLDEST), Layout(b"mail").summary
-    standby.claim()
-    for number, code in enumerate((None, "unsupported")):
-        summary = encoded(Summary(1, 4, gap_count=number))
-        [step] = standby.steps(keys([key, summary, None, None, None]), cut(number + 1))
-        assert standby.step(step).get("code") == code

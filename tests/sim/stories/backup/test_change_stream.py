@@ -8,7 +8,6 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from kvstore import levels
 from kvstore.backup_format import reader as reading
 from kvstore.backup_format.changes import Keys, Leases, StreamLost
 from kvstore.base.config.settings import History
@@ -269,13 +268,6 @@ def item_counts(copy: Copy) -> list[tuple[int, int]]:
         (decoded(summary, Summary).fresh_count, sum(key.startswith(items) for key in copy.rows))
         for items, summary in summaries.items()
     ]
-
-
-@pytest.mark.slow
-def test_at_the_previous_level_a_cut_is_whole() -> None:
-    bank = Bank(level=levels.OLDEST)
-    transfers = [[incr(bank.accounts[each], 1) for each in pair] for pair in ((1, 2), (0, 1))]
-    assert cut_around(bank, transfers, late_shard=0) == [(2, []), (2, [3]), (1, [2])]
 
 
 def cut_around(bank: Bank, transactions: list[list[Any]], late_shard: int) -> list[tuple[int, list[int]]]:

@@ -135,11 +135,16 @@ def test_what_is_refused_says_why(script: Script) -> None:
     status, code, detail = refusal(script, N1, id="n2")
     assert (status, code) == (409, "node-refused")
     assert "the cluster has a node n2" in detail
-    said = {"directory": "ab" * 16, "client": "10.0.0.3:7400", "peer": "10.9.9.9:1", "feature_level": 9}
+    said = {
+        "directory": "ab" * 16,
+        "client": "10.0.0.3:7400",
+        "peer": "10.9.9.9:1",
+        "feature_level": SUPPORTED,
+    }
     status, code, detail = refusal(script, N1, id="n4", **said)
     assert (status, detail) == (400, "10.0.0.3:7400 is an address of n3: expected free ones for n4")
-    status, code, detail = refusal(script, N1, id="n4", **said | {"feature_level": 8, "release": "0.9.0"})
-    assert f"n4 runs release 0.9.0, and the cluster is at feature level {SUPPORTED}" in detail
+    status, code, detail = refusal(script, N1, id="n4", **said | {"feature_level": 9, "release": "0.10.0"})
+    assert f"n4 runs release 0.10.0, and the cluster is at feature level {SUPPORTED}" in detail
     assert refusal(script, N1, id="no/name")[:2] == (400, "invalid-argument")
 
 

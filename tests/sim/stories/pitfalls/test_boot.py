@@ -10,18 +10,17 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvstore import levels
 from kvstore.node.boot.agreement import Boot, NodeIdTaken
 from kvstore.node.boot.first_start import StartupState
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.disk.tablets import Tablets
-from kvstore.node.features import SUPPORTED
 from kvstore.node.parts.member import Member
 from kvstore.node.peers.handshake import Addresses
 from kvstore.types import NodeId
 from kvstore.wal import RecoveredReplica
 from kvstore.wire.boot_messages import MEMBER, BootState
 from tests.sim.stages.script import N1, N2, N3, Script
+from tests.sim.stages.without_marks import without_marks
 from tests.support.sim_files import SimFiles
 
 N4 = NodeId("n4")
@@ -37,9 +36,9 @@ def _assert_kept(script: Script, at: NodeId, written: dict[str, str]) -> None:
         assert script.value(at, key) == value, f"{key} was acknowledged and is gone"
 
 
-def _written_by_n2_and_n3(level: int = SUPPORTED) -> tuple[Script, dict[str, str]]:
-    """n1 lacks what the other two have acknowledged. From level 9 on, the marks are a second guard."""
-    script = Script(level=level)
+def _written_by_n2_and_n3() -> tuple[Script, dict[str, str]]:
+    """n1 lacks what the other two have acknowledged. The marks are a second guard."""
+    script = Script()
     script.start()
     script.lead(N2)
     script.part(N1)
@@ -51,8 +50,8 @@ def _written_by_n2_and_n3(level: int = SUPPORTED) -> tuple[Script, dict[str, str
 # --- 20: an emptied node votes again
 
 
-def emptied_node_meets_one_that_lags(level: int = SUPPORTED) -> None:
-    script, written = _written_by_n2_and_n3(level)
+def emptied_node_meets_one_that_lags() -> None:
+    script, written = _written_by_n2_and_n3()
     script.kill(N2, N3)
     _empty(script, N3)
     script.mend()
@@ -68,8 +67,8 @@ def emptied_node_meets_one_that_lags(level: int = SUPPORTED) -> None:
     script.check()
 
 
-def node_that_lost_its_log_meets_one_that_lags(level: int = SUPPORTED) -> None:
-    script, written = _written_by_n2_and_n3(level)
+def node_that_lost_its_log_meets_one_that_lags() -> None:
+    script, written = _written_by_n2_and_n3()
     script.kill(N2, N3)
     files = script.cluster.machines[N3].files
     files.remove_tree("/data/wal")
@@ -116,8 +115,8 @@ def test_pitfall_20_an_emptied_node_neither_votes_nor_serves_and_says_what_to_ru
 @pytest.mark.slow
 def test_pitfall_20_an_emptied_node_is_caught_without_its_guard(monkeypatch: pytest.MonkeyPatch) -> None:
     _take_the_word_of_any_member(monkeypatch)
-    with pytest.raises(AssertionError, match="was acknowledged and is gone"):
-        emptied_node_meets_one_that_lags(levels.OLDEST)
+    with without_marks(), pytest.raises(AssertionError, match="was acknowledged and is gone"):
+        emptied_node_meets_one_that_lags()
 
 
 @pytest.mark.slow
@@ -128,8 +127,8 @@ def test_pitfall_20_a_node_that_lost_its_log_does_not_vote_as_if_it_were_new() -
 @pytest.mark.slow
 def test_pitfall_20_a_lost_log_is_caught_without_its_guard(monkeypatch: pytest.MonkeyPatch) -> None:
     _make_what_is_missing(monkeypatch)
-    with pytest.raises(AssertionError, match="was acknowledged and is gone"):
-        node_that_lost_its_log_meets_one_that_lags(levels.OLDEST)
+    with without_marks(), pytest.raises(AssertionError, match="was acknowledged and is gone"):
+        node_that_lost_its_log_meets_one_that_lags()
 
 
 # --- 26: two emptied nodes begin a second history beside the existing one

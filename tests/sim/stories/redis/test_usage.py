@@ -5,7 +5,6 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore import levels
 from kvstore.store.quotas import queries
 from tests.sim.stages.redis_stages import RedisScript
 from tests.sim.stages.script import N1, N2
@@ -78,7 +77,6 @@ def test_small_pages_read_each_record_once_also_from_a_node_without_a_replica(pa
             assert len(read_keys) <= record_count + record_count // page_records
 
 
-def test_mistakes_and_level_8_are_refused():
-    script = RedisScript(level=levels.OLDEST)
-    assert levels.ADVICE in usage(script)["detail"]
+def test_mistakes_are_refused():
+    script = RedisScript()
     assert [usage(script, each)["status"] for each in ("redis=16", "redis=", "redis=0&etcd=")] == [400] * 3

@@ -6,7 +6,6 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from kvstore import levels
 from kvstore.base.config.settings import PlacementSettings
 from kvstore.node.boot.identity import DirectoryRefused
 from kvstore.node.rollback import marks, vouched
@@ -17,6 +16,7 @@ from kvstore.types import META_SHARD, NodeId, ReplicaId, Term, node_of
 from kvstore.wire import peer
 from kvstore.wire.rollback_messages import LogEndsRequest
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
+from tests.sim.stages.without_marks import without_marks
 from tests.sim.world.cluster import DATA
 from tests.sim.world.disk_images import Image
 
@@ -737,15 +737,14 @@ def test_a_peer_that_left_an_idle_cluster_does_not_vouch_for_a_later_image():
     assert answer(script, N2) is None, "the older copy has voted"
 
 
-def test_an_image_from_before_the_level_was_raised_is_an_older_copy():
-    script = serving(level=levels.OLDEST)
-    image = Image(script.cluster, N3)
-    for name, machine in script.cluster.machines.items():
-        machine.supported = levels.MARKS
+def test_an_image_from_before_the_first_mark_is_an_older_copy():
+    with without_marks():
+        script = serving()
+        image = Image(script.cluster, N3)
+    for name in script.cluster.machines:
         script.kill(name)
         script.start(name)
     script.run(2.0)
-    assert script.ask(N1, "POST", "/v1/cluster/upgrade").status == 200
     live_on(script)
     script.kill(N3)
     image.put_back()

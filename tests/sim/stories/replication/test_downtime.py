@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvstore import levels
 from kvstore.base.config.settings import PlacementSettings
 from kvstore.node.leases import expiry
 from kvstore.raft.messages import AppendRequest, Heartbeat, Message, VoteRequest
@@ -65,16 +64,6 @@ def test_downtime_counts_against_keys(nodes: int) -> None:
     _stop(script, 100)
     script.start()
     _assert_counted(script, 100)
-
-
-@pytest.mark.slow
-def test_at_the_oldest_level_time_stands_still_and_no_pair_is_logged() -> None:
-    script = _started(level=levels.OLDEST)
-    _stop(script, 100)
-    script.start()
-    assert script.value(N1, "short") == "1"
-    assert _counted_s(script) < 5
-    assert not script.process(N1).node.host.downtime._pairs
 
 
 @pytest.mark.slow

@@ -5,7 +5,6 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore import levels
 from kvstore.ports.redis.resp.port import RedisPort
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.support.redis_calls import PortClient
@@ -60,12 +59,6 @@ def test_rejections_are_added_up_by_policy_and_subject_and_name_no_secret() -> N
         {"policy": "pair", "count": 2, "subjects": [{"subject": ["user:ann", "ip:10.0.0.1"], "count": 2}]},
         {"policy": "trial", "count": 1, "subjects": [{"subject": ["user:ann"], "count": 1}]},
     ]
-
-
-def test_rejections_are_absent_and_not_empty_while_some_nodes_may_not_count_them() -> None:
-    script = Script(level=levels.OLDEST)
-    script.start()
-    assert "rejections" not in _activity(script)
 
 
 def test_a_slow_request_is_listed_and_a_long_poll_is_not() -> None:

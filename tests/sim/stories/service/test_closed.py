@@ -1,13 +1,14 @@
 """A cluster that is founded with an administrator is never open, and nodes beyond loopback stay closed."""
 
 import json
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
-from kvstore import levels
 from kvstore.node.meta import map_updater
 from kvstore.rules.access import tokens
+from kvstore.rules.access.directory import Directory
 from tests.sim.clients.access_clients import bearer, hashes
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.stages.secured import ANN, EVE, JSON, ROOT, put, secured
@@ -115,21 +116,6 @@ def test_a_node_without_the_opt_out_refuses_strangers_in_an_open_cluster_and_war
     assert "authentication is not on" in script.ask(N3, "GET", "/readyz?verbose=1").body.decode()
 
 
-def test_the_last_release_finds_no_new_record_of_users() -> None:
-    script = Script()
-    script.cluster.machines[N2].supported = levels.OLDEST
-    script.start()
-    script.cluster.headers = bearer(ROOT)
-    put(script, N1, "/v1/auth", {"mode": "on", "admin": {"name": "root", "tokens": hashes(ROOT)}})
-    assert script.ask(N1, "PUT", "/v1/roles/b", b'{"grants": ["backup"]}', JSON).status == 501
-    restart(with_settings(script, insecure=False), N3)
-    stored = b"".join(value for _, value in script.process(N1).node.cluster_map.rows())
-    assert b"root" in stored
-    assert b"created_ms" not in stored
-    assert b"needs_authentication" not in stored
-    assert set_mode(script, N3, "off")[0] == 409
-
-
 def test_tokens_are_listed_with_their_times_and_the_oldest_first() -> None:
     script = founded()
     later = [tokens.make("root", bytes([tag]), b"s" * 20) for tag in (9, 0, 5)]
@@ -143,21 +129,12 @@ def test_tokens_are_listed_with_their_times_and_the_oldest_first() -> None:
     assert "root.05" not in script.process(N1).node.access.directory.dates()
 
 
-def test_a_token_from_before_the_upgrade_gets_no_time_when_it_is_put_again() -> None:
+def test_a_token_from_before_level_9_gets_no_time_when_it_is_put_again() -> None:
     script = Script()
-    machines = script.cluster.machines
-    for machine in machines.values():
-        machine.supported = levels.OLDEST
     script.start()
     script.cluster.headers = bearer(ROOT)
-    put(script, N1, "/v1/auth", {"mode": "on", "admin": {"name": "root", "tokens": hashes(ROOT)}})
-    for machine in machines.values():
-        machine.supported = levels.ACCESS_DETAILS
-    script.kill(*machines)
-    script.restart(*machines)
-    script.run(5)
-    assert script.ask(N1, "POST", "/v1/cluster/upgrade").status == 200
-    script.run(2)
+    with patch.object(Directory, "with_dates", lambda directory, created_ms: directory):
+        put(script, N1, "/v1/auth", {"mode": "on", "admin": {"name": "root", "tokens": hashes(ROOT)}})
     for token in tokens.make("root", b"\x07", b"s" * 20), ROOT:
         put(script, N1, "/v1/users/root", {"roles": ["admin"], "tokens": hashes(token)})
     root = json.loads(script.ask(N1, "GET", "/v1/users/root").body)

@@ -11,7 +11,6 @@ from urllib.parse import quote
 import msgspec
 import pytest
 
-from kvstore import levels
 from kvstore.base.encoding import api
 from kvstore.reserved import QUEUES
 from kvstore.store import journal
@@ -327,16 +326,3 @@ def test_a_crowd_of_transfers_starves_no_scan() -> None:
         assert sum(int(item["value"]) for item in items) == 0
         assert (reads["range_commits"] <= 4, reads["scan"] <= 8) == (True, True), "a round was repeated"
     assert commits[200] > 30
-
-
-def test_at_the_previous_level_a_scan_sends_nothing_new() -> None:
-    script = Script(shards=2, level=levels.OLDEST)
-    script.start()
-    body = msgspec.json.encode({"then": [put(f"k{number}", "") for number in range(8)]})
-    assert script.ask(N2, "POST", "/v1/txn", body, JSON).status == 200
-    router, options = script.process(N1).node.router, set[str]()
-    read = router.read
-    with patch.object(router, "read", lambda *given: options.update(given[1].options) or read(*given)):
-        assert scan(script, "")["count"] == scan(script, "count_only=1")["count"] == 8
-    assert options <= {"limit", "bytes", "whole", "after", "revision"}
-    assert script.ask(N1, "GET", "/v1/kv?key=k0&key=k1").status == 501

@@ -3,8 +3,7 @@
 import msgspec
 import pytest
 
-from kvstore import levels
-from kvstore.backup.full import copying, restoring
+from kvstore.backup.full import copying
 from kvstore.backup.full.copying import Copier
 from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster
@@ -84,19 +83,3 @@ def test_a_backup_without_the_meta_shard_does_not_restore_an_open_store(
         kvctl(new, admin, "backup", "restore", tmp_path, "--partial")
         kvctl(new, "", "get", "a", code=5)
         assert kvctl(new, admin, "get", "a").stdout.strip() == "1"
-
-
-def test_a_restore_of_the_grant_backup_is_refused_at_level_8_and_closes_nothing(kvctl, tmp_path, monkeypatch):
-    status_of = restoring.status_of
-    with LiveCluster(seed=1) as old, LiveCluster(seed=2) as new:
-        old.fill({b"a": b"1"})
-        add_user(kvctl, old, "ann", "backup")
-        kvctl(old, "", "backup", "create", tmp_path)
-        with monkeypatch.context() as patch:
-            patch.setattr(
-                restoring,
-                "status_of",
-                lambda driver: msgspec.structs.replace(status_of(driver), feature_level=levels.OLDEST),
-            )
-            assert "kvctl cluster upgrade" in kvctl(new, "", "backup", "restore", tmp_path, code=2).stderr
-        kvctl(new, "", "put", "b", "2")

@@ -4,14 +4,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore import levels
 from kvstore.backup import scratch
 from kvstore.backup.archive import replay
 from kvstore.backup.full import restoring
 from kvstore.backup_format.changes import Cut, Keys, Position, ShardPosition
 from kvstore.client import Client
 from kvstore.errors import InvalidArgument
-from kvstore.node.features import LEVELS, Features
 from kvstore.placement.hashing import ShardMap
 from kvstore.store.queues.layout import Layout, hold_in
 
@@ -85,17 +83,11 @@ def test_a_moment_of_an_archive_has_all_holds_by_one_clock():
     assert [hold_in(*row[:2]).due_ms for row in found] == [clocks[1] + 500] * 8
 
 
-@pytest.mark.parametrize("level", LEVELS)
-def test_a_queue_with_gaps_is_restored_from_level_9_on(run, cluster, new, tmp_path, monkeypatch, level):
+def test_a_queue_with_gaps_is_restored(run, cluster, new, tmp_path):
     with Client(*cluster.endpoints) as kv:
         assert kv.queue("q").cancel(kv.queue("q").put_many(["a", "b", "c"])[1])
     assert run("backup", "create", str(tmp_path)).exit_code == 0
-    monkeypatch.setattr(Features, "has", lambda _, needed: needed <= level)
     done = run("backup", "restore", str(tmp_path), "--endpoints", new.endpoints[0])
-    if level < levels.WAITING_ITEMS:
-        assert (done.exit_code > 0, levels.ADVICE in done.stderr) == (True, True)
-        monkeypatch.setattr(Features, "has", lambda *_: True)
-        done = run("backup", "restore", str(tmp_path), "--endpoints", new.endpoints[0])
     assert done.exit_code == 0
     with Client(*new.endpoints) as kv:
         queue = kv.queue("q")

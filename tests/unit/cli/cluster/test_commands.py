@@ -26,8 +26,8 @@ def test_an_upgrade_reports_the_level_in_force(run: Run) -> None:
 
 
 def test_an_upgrade_that_a_node_is_too_old_for_exits_7_and_names_it(run: Run, cluster: LiveCluster) -> None:
-    detail = "feature level 9 needs release 0.10.0 or later on all nodes: n3 runs release 0.9.0"
-    cluster.before = lambda seen: problem(409, "not-upgradable", detail=detail, too_old={"n3": "0.9.0"})
+    detail = "feature level 10 needs release 0.11.0 or later on all nodes: n3 runs release 0.10.0"
+    cluster.before = lambda seen: problem(409, "not-upgradable", detail=detail, too_old={"n3": "0.10.0"})
     refused = run("cluster", "upgrade")
     assert refused.exit_code == 7
     assert detail in refused.stderr

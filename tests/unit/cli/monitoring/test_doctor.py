@@ -50,7 +50,7 @@ def survey(
     **cluster: Any,
 ) -> ClusterSample:
     rows = [
-        {"id": name, "up": True, "release": "0.10.0"} | (nodes or {}).get(name, {}) for name in ("n1", "n2")
+        {"id": name, "up": True, "release": "0.11.0"} | (nodes or {}).get(name, {}) for name in ("n1", "n2")
     ]
     replicas = [{"node": "n1", "role": "leader"}, {"node": "n2", "role": role}]
     scrapes = {
@@ -318,8 +318,8 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
          survey(n2=NodeScrape(Metrics.parse("kv_disk_free_bytes 5e10\n"
                                       "process_open_fds 900\nprocess_max_fds 1000")))),
         ("clocks", WARNING, "n2 is 60 s ahead of n1", survey(clock_s=60.0)),
-        ("versions", WARNING, "0.9.0: n2", survey(nodes={"n2": {"release": "0.9.0"}})),
-        ("versions", WARNING, "level 8", survey(feature_level=8, feature_levels={"n1": 9, "n2": 9})),
+        ("versions", WARNING, "0.10.0: n2", survey(nodes={"n2": {"release": "0.10.0"}})),
+        ("versions", WARNING, "level 9", survey(feature_level=9, feature_levels={"n1": 10, "n2": 10})),
         ("certificates", WARNING, "n2: it is so", survey(**trouble("certificates"))),
         ("certificates", FAILED, "it is so", survey(**trouble("certificates", "invalid-certificate"))),
         ("settings", WARNING, "it is so", survey(**trouble("member"))),
@@ -366,11 +366,11 @@ def test_syncs_are_evaluated_by_recent_samples() -> None:
     [("yes", OK, ", optimised"), ("unknown", OK, ""), ("no", WARNING, ", built without optimisation")],
 )
 def test_each_nodes_interpreter_is_named_and_only_one_known_to_be_slow_warns(optimised, state, remark):
-    now = survey(f'kv_interpreter_info{{interpreter="CPython 3.11.7",optimised="{optimised}"}} 1\n')
+    now = survey(f'kv_interpreter_info{{interpreter="CPython 3.14.2",optimised="{optimised}"}} 1\n')
     found = findings(survey(), now)["interpreter"]
     assert (found.state, found.found) == (
         state,
-        f"CPython 3.11.7{remark}: n1; not reported by this release: n2",
+        f"CPython 3.14.2{remark}: n1; unknown: n2",
     )
 
 
@@ -464,7 +464,7 @@ def unchecked(now: ClusterSample) -> set[str]:
 def test_no_check_passes_for_lack_of_answers() -> None:
     by_figures = {"scrubs", "lag", "disk space", "syncs", "processor", "open files", "clocks", "interpreter"}
     assert unchecked(survey(n2=NodeScrape(None, "refused"))) == by_figures
-    silent = survey(feature_level=8, feature_levels={"n1": 8, "n2": None})
+    silent = survey(feature_level=9, feature_levels={"n1": 9, "n2": None})
     assert unchecked(silent) >= {"serving", "replicas", "transactions", "versions", "settings", "health"}
     assert unchecked(survey(shards_without_leader=[0])) == {"replicas"}
     assert unchecked(survey()._replace(nodes=[*survey().nodes, RESERVED])) == set()

@@ -168,9 +168,9 @@ def test_a_directory_that_needs_a_higher_level_than_this_release_supports_is_ref
     newer = encode_identity(DirectoryIdentity(VERSION + SUPPORTED + 1, "demo", N1, b"d" * 16))
     with pytest.raises(DirectoryRefused, match=f"at feature level {SUPPORTED + 1}.* run a later release"):
         decode_identity(newer, "identity")
-    with pytest.raises(DirectoryRefused, match=r"works up to level 8: run release 0\.10\.0 or later"):
+    with pytest.raises(DirectoryRefused, match=r"works up to level 9: run release 0\.11\.0 or later"):
         decode_identity(
-            encode_identity(DirectoryIdentity(10, "demo", N1, b"d" * 16)), "identity", supported=8
+            encode_identity(DirectoryIdentity(VERSION + 10, "demo", N1, b"d" * 16)), "identity", supported=9
         )
 
 

@@ -78,8 +78,8 @@ def test_nothing_new_is_written_while_a_node_is_too_old_and_it_is_named(old: Scr
     upgrade_node(old, N3)
     status, problem = upgrade(old)
     assert (status, problem["code"]) == (409, "not-upgradable")
-    assert (problem["too_old"], problem["unreachable"]) == ({"n4": "0.9.0"}, [])
-    assert "n4 runs release 0.9.0" in str(problem["detail"])
+    assert (problem["too_old"], problem["unreachable"]) == ({"n4": "0.10.0"}, [])
+    assert "n4 runs release 0.10.0" in str(problem["detail"])
     assert levels(old) == [OLDEST] * 4
     directories = [each.node.resources.directory for each in old.cluster.processes.values()]
     assert [each.identity.version for each in directories] == [VERSION + OLDEST] * 4
@@ -154,7 +154,7 @@ def test_a_node_with_a_minimum_level_cannot_go_back_while_the_level_is_still_bei
     old.cluster.machines[N3].supported = OLDEST
     refusal = old.try_to_start(N3)
     assert isinstance(refusal, DirectoryRefused)
-    assert "run release 0.10.0 or later" in str(refusal)
+    assert "run release 0.11.0 or later" in str(refusal)
     old.mend()
     old.cluster.machines[N3].supported = SUPPORTED
     old.restart(N3)
@@ -181,7 +181,7 @@ def test_a_node_whose_join_has_failed_does_not_hold_up_the_upgrade() -> None:
     for name in (N1, N2, N3):
         upgrade_node(script, name, SUPPORTED)
     said = {"id": "n4", "directory": "ab" * 16, "client": "10.0.0.4:7400", "peer": "10.0.0.4:7500"}
-    said |= {"release": "0.9.0", "feature_level": OLDEST, "host": "h4"}
+    said |= {"release": "0.10.0", "feature_level": OLDEST, "host": "h4"}
     assert script.ask(N1, "POST", "/v1/nodes", msgspec.json.encode(said)).status == 201
     script.run(1.0)
     assert upgrade(script) == (200, {"feature_level": SUPPORTED})

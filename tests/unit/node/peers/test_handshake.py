@@ -76,22 +76,23 @@ def test_a_removed_node_is_refused_by_that_reason_but_can_be_notified() -> None:
 
 def test_a_node_below_the_feature_level_is_refused_on_both_sides_and_learns_the_required_level() -> None:
     raised = Features()
-    raised.rise(9)
-    new, old = handshake_of(N1, features=raised), handshake_of(N2, features=Features(8))
+    raised.rise(10)
+    new, old = handshake_of(N1, features=raised), handshake_of(N2, features=Features(9))
     assert new.refusal(old.hello(Lane.CONTROL)) == (
-        "node n2 runs release 0.9.0, and the cluster is at feature level 9: run release 0.10.0 or later there"
+        "node n2 runs release 0.10.0, and the cluster is at feature level 10: "
+        "run release 0.11.0 or later there"
     )
     complaint = old.refusal(new.hello(Lane.CONTROL))
-    assert f"node n2 runs release 0.9.0: run release {__version__} there, as n1 does" in complaint
+    assert f"node n2 runs release 0.10.0: run release {__version__} there, as n1 does" in complaint
 
 
 def test_a_member_that_runs_below_the_oldest_level_is_refused_although_it_supports_that_level() -> None:
-    theirs = replace(handshake_of(N2, b"a" * 16, features=Features(8)).hello(Lane.CONTROL), level=7)
+    theirs = replace(handshake_of(N2, b"a" * 16, features=Features(9)).hello(Lane.CONTROL), level=7)
     assert "n2 is at feature level 7" in handshake_of(N1, b"a" * 16).refusal(theirs)
 
 
 def test_two_releases_work_together_while_the_level_is_what_both_support() -> None:
-    new, old = handshake_of(N1), handshake_of(N2, features=Features(8))
+    new, old = handshake_of(N1), handshake_of(N2, features=Features(9))
     assert new.refusal(old.hello(Lane.CONTROL)) is None
     assert old.refusal(new.hello(Lane.CONTROL)) is None
 

@@ -1,6 +1,5 @@
 """`GET /v1/deletion`: the way to the last value of a deleted key."""
 
-from kvstore import levels
 from tests.support.api_node import ApiNode
 
 
@@ -25,9 +24,3 @@ def test_a_key_is_required():
     node = ApiNode()
     for query in ("", "?key="):
         node.problem(node.ask("GET", f"/v1/deletion{query}"), 400, "invalid-argument")
-
-
-def test_a_cluster_at_the_previous_level_is_not_asked():
-    node = ApiNode()
-    node.view.level = levels.OLDEST
-    node.problem(node.ask("GET", "/v1/deletion?key=k"), 501, "unsupported")

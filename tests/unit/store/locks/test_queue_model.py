@@ -19,7 +19,7 @@ from kvstore.store import commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.locks import queue as lock_queue
 from kvstore.store.locks.ops import Enter, EnterSemaphore, Leave, Renew
-from kvstore.store.locks.queries import FindHolder, HolderAnswer
+from kvstore.store.locks.queries import FindQueue
 from tests.support.packed_queries import ask_packed
 from tests.support.shares import few
 from tests.support.tablets import Tablet, make_engines
@@ -236,14 +236,14 @@ def test_any_ops_are_answered_as_the_model_answers_them(share: int, data: st.Dat
 
 
 def _compare(tablet: Tablet, model: Model) -> None:
-    found = tablet.machine.query(FindHolder(NAME))
+    found = tablet.machine.query(FindQueue(NAME, 0))
     if not model.queue:
         assert found is None
         assert tablet.get(NAME) is None
     else:
-        first, *others = [(b"", each.fence, each.due) for each in model.queue[: model.permits]]
-        shared = [model.permits, others] if model.permits > 1 else []
-        assert found == HolderAnswer(*first, len(model.queue[model.permits :]), *shared)
+        holders = [(b"", each.fence, each.due) for each in model.queue[: model.permits]]
+        assert [(each.value, each.fence, each.due_ms) for each in found.holders] == holders
+        assert (found.waiting_count, found.permits) == (len(model.queue[model.permits :]), model.permits)
         assert tablet.get(NAME)[1] == model.fences[-1]
     for claim in CLAIMS:
         waiter = model.of(claim)
