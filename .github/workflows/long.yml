@@ -65,8 +65,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0
-      - run: git archive 4604a584 | docker build -t kvstore:0.9.0 -
+      - run: git archive 717208cf8 | docker build -t kvstore:0.10.0 -
       - run: docker build -t kvstore:drill .
       - run: kind create cluster --kubeconfig "$DRILL_KUBECONFIG" --wait 5m
-      - run: kind load docker-image kvstore:0.9.0 kvstore:drill
+      - run: kind load docker-image kvstore:0.10.0 kvstore:drill
       - run: .ci/long kubernetes

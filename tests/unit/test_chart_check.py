@@ -6,10 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvstore.levels import OLDEST
+from kvstore.node.features import LEVELS
 from tests.support.pods import CHART
 
 
-def refusal(pods, reason=None, *, replicas=3, ready_count=0, has_token=True, level=8):
+def refusal(pods, reason=None, *, replicas=3, ready_count=0, has_token=True, level=OLDEST):
     """`pods` has + for a ready pod, - for an unready and x for a silent one. Without a `reason`, the nodes
     do not answer can-stop."""
     script, waits = runpy.run_path(str(CHART / "files" / "check.py")), []
@@ -49,7 +51,8 @@ def test_an_upgrade_that_makes_nothing_worse_goes_through(pods, reason):
     [
         ("+x+", {"reason": "no_majority"}, "a shard needs kv-2"),
         ("+++", {"reason": "changing"}, "a shard needs kv-0"),
-        ("+++", {"level": 7}, "delete all pods together"),
+        ("+++", {"level": OLDEST - 1}, "delete all pods together"),
+        ("+++", {"level": OLDEST - 1}, f"while all pods run release {LEVELS[OLDEST].release}."),
         ("-++", {}, "kv-0 is not ready"),
         ("x++", {"has_token": False}, "kv-0 is not ready"),
         ("xxx", {"ready_count": 3}, "reaches no pod"),

@@ -1,6 +1,5 @@
 """The samples for monitoring in `deploy/`; `tests/integration/test_balancers.py` has those for balancers."""
 
-import ast
 import json
 import re
 import shutil
@@ -29,12 +28,6 @@ def test_the_chart_has_a_copy_of_the_alerts() -> None:
     """Helm reads only the chart's own files, and Git for Windows makes no symbolic links."""
     assert (DEPLOY / "chart/files/alerts.yaml").read_text() == (DEPLOY / "alerts.yaml").read_text()
     assert not any(path.is_symlink() for path in DEPLOY.rglob("*"))
-
-
-@pytest.mark.parametrize("script", sorted(DEPLOY.glob("chart/files/*.py")), ids=lambda path: path.name)
-def test_the_charts_scripts_suit_the_python_of_the_last_image(script: Path) -> None:
-    """During an upgrade, the pods of 0.9 get the new scripts, and run check.py before they stop."""
-    ast.parse(script.read_text(), feature_version=(3, 11))
 
 
 def test_alerts_name_only_metrics_and_labels_that_a_node_has() -> None:

@@ -28,8 +28,9 @@ PORT = 7401
 ANSWER_S = 5
 AGAIN_S = 1
 UPGRADE_WAIT_S = 30
-LEVEL_MIN = 8
-"""Below this feature level, a new pod waits for the others, and so a rolling update stops at the first."""
+LEVEL_MIN, ITS_RELEASE = 9, "0.10.0"
+"""Below this feature level, a new pod waits for the others, and so a rolling update stops at the first. A
+test compares both with the first row of `LEVELS` in kvstore/node/features.py."""
 OUTAGE_S = 10
 """An outage that lasts this long is no election. Stopping the pod cannot make it worse, and may mend it."""
 
@@ -99,7 +100,7 @@ class Cluster:
             connection.request("GET", path, headers={"Authorization": f"Bearer {token}"} if token else {})
             response = connection.getresponse()
             return response.status, response.read()
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return 0, b""
         finally:
             connection.close()
@@ -134,8 +135,8 @@ def upgrade(cluster: Cluster, replicas: int, present: int, ready_count: int, res
     if restarts and (routes := cluster.ask_any("/v1/routes")) and routes.get("feature_level", 0) < LEVEL_MIN:
         problems += [
             f"The cluster is below feature level {LEVEL_MIN}, so its pods cannot be upgraded one at a time.",
-            "Upgrade to release 0.9 and run `kvctl cluster upgrade` first. Or accept an outage: add "
-            "--set store.updateStrategy=OnDelete, and then delete all pods together.",
+            f"First run `kvctl cluster upgrade` while all pods run release {ITS_RELEASE}. Or accept an "
+            "outage: add --set store.updateStrategy=OnDelete, and then delete all pods together.",
         ]
     if not problems and restarts and (problems := lasting(risks, UPGRADE_WAIT_S)):
         problems.append(

@@ -75,7 +75,7 @@ def ask(host: str) -> HTTPResponse | None:
     try:
         connection.request("GET", "/readyz")
         return connection.getresponse()
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return None
     finally:
         connection.close()

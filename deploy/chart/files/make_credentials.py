@@ -85,7 +85,7 @@ def serves_strangers(host: str) -> bool:
         try:
             connection.request("GET", "/v1/auth")
             return connection.getresponse().status == 200
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             continue
         finally:
             connection.close()

@@ -15,7 +15,7 @@ SMALL = "store.shards=4,store.settings.timeouts.drain_s=0,store.settings.storage
 class Release:
     def __init__(self, kubernetes, values="", name="kvstore", chart=CHART):
         """It is open, because `Load` has no credentials."""
-        values += ",store.insecure=true" * (chart == CHART)
+        values += ",store.insecure=true"
         self.kubernetes, self.name = kubernetes, name
         self.helm("install", name, chart, f"--set={SMALL},{values.lstrip(',')}")
         self.wait()

@@ -3,7 +3,7 @@
     DRILL_KUBECONFIG=FILE .ci/long kubernetes
 
 It uses only that Kubernetes, in a new namespace that it deletes. It needs helm, kubectl, a default storage
-class, and the images kvstore:0.9.0 and kvstore:drill, as .github/workflows/long.yml builds them. With
+class, and the images kvstore:0.10.0 and kvstore:drill, as .github/workflows/long.yml builds them. With
 DRILL_NAMESPACE it works in that existing namespace and leaves it, so `-k` can resume after a failure.
 """
 
@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(4 * WAIT_S)]
 def test_the_released_chart_installs(drill, tmp_path):
     store = {
         "antiAffinity": "none",
+        "insecure": True,
         "shards": 2,
         "redis": True,
         "resources": {"requests": {"cpu": "50m", "memory": "128Mi"}},
@@ -31,9 +32,9 @@ def test_the_released_chart_installs(drill, tmp_path):
     assert len(drill.nodes()) == 3
 
 
-def test_its_upgrade_is_refused_until_the_values_choose(drill):
+def test_an_open_release_is_not_upgraded_without_its_opt_out(drill):
     with pytest.raises(Failed, match="set store.insecure=true"):
-        drill.upgrade(image__tag="drill")
+        drill.upgrade(image__tag="drill", store__insecure=False)
     # Tools that only render the chart run this hook too.
     job = drill.helm(
         "template", "kvstore", CHART, "--set=image.tag=drill", "-s", "templates/credentials.yaml"
@@ -47,7 +48,7 @@ def test_its_upgrade_is_refused_until_the_values_choose(drill):
 
 def test_an_upgrade_that_adds_backups_ends(drill):
     with drill.writer() as writer:
-        drill.upgrade(image__tag="drill", store__insecure=True, backup__enabled=True, archive__enabled=True)
+        drill.upgrade(image__tag="drill", backup__enabled=True, archive__enabled=True)
         drill.kvctl("cluster", "upgrade")
         drill.helm("test", "kvstore")
     failures = re.findall("failed:.*", drill.kubectl("logs", writer))

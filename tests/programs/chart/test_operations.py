@@ -113,7 +113,7 @@ def old_release(kubernetes, tmp_path_factory):
 def test_a_release_of_the_last_chart_upgrades_and_rolls_back(kubernetes, old_release):
     with Load(kubernetes).checked() as load:
         with pytest.raises(Failed, match="set store.insecure=true"):
-            old_release.upgrade("")
+            old_release.upgrade("store.insecure=false")
         old_release.upgrade("store.insecure=true")
         old_release.wait()
         assert {each["release"] for each in old_release.nodes()} == {__version__}
