@@ -136,7 +136,7 @@ def test_both_kvctls_back_up_and_restore_clusters_that_have_split(tmp_path: Path
         split(cluster, client)
         run_released(cluster, "backup", "restore", backup)
         assert {item.key: item.value for item in client.scan()} == written
-        done(cluster, "backup", "restore", backup, "--shift-deadlines")  # That was the default of 0.9.
+        done(cluster, "backup", "restore", backup)
         done(cluster, "backup", "create", str(tmp_path / "again"))
         client.fetch("DELETE", "/v1/leases/w")
         assert {item.key for item in client.scan()} == {key for key in written if not key.endswith(b"0")}

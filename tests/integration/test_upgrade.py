@@ -23,7 +23,14 @@ from tests.stored.site import Site
 from tests.support.busy_cluster import BusyCluster, BusyEtcdPort, busy
 from tests.support.local_cluster import LocalCluster, kvctl, served_cluster
 from tests.support.redis_nodes import wait_until_answering
-from tests.support.releases import LAST_RELEASE, LAST_VERSION, PROJECT, released, released_program
+from tests.support.releases import (
+    LAST_RELEASE,
+    LAST_VERSION,
+    OLDEST_CLIENT,
+    PROJECT,
+    released,
+    released_program,
+)
 
 WRITES_BETWEEN = 200
 
@@ -33,6 +40,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.always]
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return released(LAST_RELEASE, tmp_path_factory.mktemp("release"))
+
+
+@pytest.fixture(scope="module")
+def release_0_9(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return released(OLDEST_CLIENT, tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture
@@ -68,11 +80,14 @@ def failures_of(load: BusyCluster) -> list[object]:
 
 
 async def test_nodes_are_upgraded_and_rolled_back_without_a_failed_call(
-    cluster: LocalCluster, release: Path
+    cluster: LocalCluster, release: Path, release_0_9: Path
 ) -> None:
     old_kvctl = Site(cluster, release).kvctl
     old_kvctl("cache", "create", "pages", "--capacity", "1MiB")
-    with released_program(release, *cluster.client.values()) as finish_a_round:
+    with (
+        released_program(release, *cluster.client.values()) as finish_a_round,
+        released_program(release_0_9, *cluster.client.values(), prefix="older/") as finish_an_older_round,
+    ):
         async with busy(cluster, clients=8, timeout_s=60) as load:
             for caller in load.callers[::2]:
                 caller.reads_by_lease = True
@@ -81,6 +96,7 @@ async def test_nodes_are_upgraded_and_rolled_back_without_a_failed_call(
                     await replace(cluster, name, code)
                     await load.acknowledge(WRITES_BETWEEN)
                     await asyncio.to_thread(finish_a_round)
+                    await asyncio.to_thread(finish_an_older_round)
                     if name == "n2":
                         await asyncio.to_thread(Site(cluster).kvctl, "cluster", "verify")
                 await asyncio.to_thread(old_kvctl, "cluster", "verify")
@@ -119,10 +135,47 @@ async def test_the_level_is_raised_only_when_all_are_upgraded_and_then_none_goes
     assert f"belongs to a cluster at feature level {SUPPORTED}" in cluster.log("n3")
 
 
+def test_the_client_of_0_9_works_at_the_newest_level(tmp_path: Path, release_0_9: Path) -> None:
+    with served_cluster(tmp_path, nodes=1, shards=4) as cluster:
+        cluster.wait_until(lambda: level_of(cluster) == SUPPORTED, 60, "the cluster is not founded")
+        Site(cluster).kvctl("cache", "create", "pages", "--capacity", "1MiB")
+        with released_program(release_0_9, cluster.client["n1"]) as finish_a_round:
+            finish_a_round()
+            finish_a_round()
+
+
+async def test_a_cluster_whose_level_was_never_raised_is_told_the_step_and_can_take_it(
+    tmp_path: Path, release: Path, release_0_9: Path
+) -> None:
+    step = f"run `kvctl cluster upgrade` while all nodes run release {LAST_VERSION}"
+    with served_cluster(tmp_path, shards=2, environment={"PYTHONPATH": str(release_0_9)}) as cluster:
+        Site(cluster).put("old", b"1")
+        for name in cluster.names:
+            await replace(cluster, name, release)
+        assert level_of(cluster) == levels.OLDEST - 1
+
+        cluster.stop("n3")
+        cluster.node_environment["n3"] = {"PYTHONPATH": str(PROJECT)}
+        cluster.start("n3")
+        waits = f"n1 still runs release {LAST_VERSION}"
+        cluster.wait_until(lambda: waits in cluster.log("n3"), 60, "n3 does not wait")
+        assert step in cluster.log("n3")
+        Site(cluster).put("meanwhile", b"2")
+
+        await replace(cluster, "n3", release)
+        Site(cluster, release).kvctl("cluster", "upgrade")
+        for name in cluster.names:
+            await replace(cluster, name, PROJECT)
+        assert [Site(cluster).get(key).body for key in ("old", "meanwhile")] == [b"1", b"2"]
+
+
 def test_nodes_of_the_last_release_show_a_lock_and_revoke_a_lease(cluster: LocalCluster) -> None:
     with Client(*cluster.client.values(), timeout=60) as kv, kv.lock("jobs", ttl=600, value="ann") as held:
-        [holder] = kv.lock("jobs").info().holders
-        assert (holder.value, holder.fence, holder.held_s) == (b"ann", held.fence, None)
+        info = kv.lock("jobs").info()
+        assert [(each.value, each.fence, each.held_s >= 0) for each in info.holders] == [
+            (b"ann", held.fence, True)
+        ]
+        assert info.waiters == ()
         assert [kvctl(cluster, "lock", name, "--show").returncode for name in ("jobs", "free")] == [0, 3]
         assert kv.grant(600).revoke()
 

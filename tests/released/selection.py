@@ -28,8 +28,8 @@ FOR_HELPERS = re.compile(r"chaos\.targets(\.cluster|\.local)?")
 """What fake nodes and the starters of real ones need."""
 LIVE_CLUSTER = "tests.support.live_cluster"
 """It assembles nodes from their parts, so a release's tests get today's form of it."""
-OF_OTHER_RELEASES = ("tests.support.releases", "tests.support.first_release")
-"""A test that imports these is about the releases before its own."""
+OF_OTHER_RELEASES = "tests.support.releases"
+"""A test that imports this is about the releases before its own."""
 NOT_BY_DEFAULT = re.compile(r"mark\.(slow|chaos|compose|soak|bench|programs)\b")
 
 
@@ -153,7 +153,7 @@ def _waits_blindly(node: ast.AST) -> bool:
 def _may_import(module: str, root: Path) -> bool:
     if module == LIVE_CLUSTER:
         return True
-    if module in OF_OTHER_RELEASES:
+    if module == OF_OTHER_RELEASES:
         return False
     if module.startswith("tests.support."):
         nodes = ast.walk(ast.parse((root / f"{module.replace('.', '/')}.py").read_text()))

@@ -10,7 +10,6 @@ import pytest
 
 from tests.released.differences import assert_listed
 from tests.released.selection import select
-from tests.support.pages import blocks_of
 from tests.support.releases import LAST_RELEASE, PROJECT, check_out
 
 pytestmark = [pytest.mark.slow, pytest.mark.always, pytest.mark.timeout(1800)]
@@ -24,7 +23,6 @@ def test_the_tests_and_examples_of_the_last_release_pass(tmp_path_factory):
     (root / "kvstore").symlink_to(PROJECT / "kvstore")
     for folder in ("tests/support", "tests/sim"):
         shutil.copytree(PROJECT / folder, root / folder, dirs_exist_ok=True)
-    opt_out_beyond_loopback(root)
     options = ["-m", "", "--tb=short", "--junitxml=report.xml", f"--basetemp={tmp_path_factory.mktemp('t')}"]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     done = subprocess.run(
@@ -44,11 +42,3 @@ def test_the_tests_and_examples_of_the_last_release_pass(tmp_path_factory):
         for problem in (*case.iter("failure"), *case.iter("error"))
     }
     assert_listed(failures, of_tests=True)
-
-
-def opt_out_beyond_loopback(root):
-    """The changelog's step for nodes beyond loopback, on the pages whose examples have such nodes."""
-    for page in root.glob("docs/operations/*.md"):
-        text = page.read_text()
-        if any("10.0.0." in each.text for each in blocks_of(text) if not each.is_exempt):
-            page.write_text(f"```sh\nexport KVSTORE_INSECURE=true\n```\n\n{text}")

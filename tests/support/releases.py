@@ -14,9 +14,11 @@ from pathlib import Path
 import pytest
 
 PROJECT = Path(__file__).resolve().parents[2]
-LAST_RELEASE = "4604a584"
-"""The commit of release 0.9. Its nodes and programs must work with today's."""
-LAST_VERSION = "0.9.0"
+LAST_RELEASE = "717208cf8"
+"""The commit of release 0.10. Its nodes and programs must work with today's."""
+LAST_VERSION = "0.10.0"
+OLDEST_CLIENT = "4604a584"
+"""The commit of release 0.9. Programs on Python 3.13 and older have only its client."""
 
 
 def check_out(revision: str, place: Path, *paths: str) -> Path:
@@ -38,11 +40,11 @@ def released(revision: str, place: Path) -> Path:
 
 
 @contextmanager
-def released_program(code: Path, *endpoints: str) -> Iterator[Callable[[], None]]:
+def released_program(code: Path, *endpoints: str, prefix: str = "old/") -> Iterator[Callable[[], None]]:
     """Runs `released_program.py` with the package in `code`, and fails if any of its calls does. Yields a
     function that waits until it has finished another round of its work."""
     with subprocess.Popen(
-        [sys.executable, "-P", Path(__file__).with_name("released_program.py"), ",".join(endpoints), "old/"],
+        [sys.executable, "-P", Path(__file__).with_name("released_program.py"), ",".join(endpoints), prefix],
         cwd=code,
         env=os.environ | {"PYTHONPATH": str(code), "PYTHONDONTWRITEBYTECODE": ""},
         stdin=subprocess.PIPE,
