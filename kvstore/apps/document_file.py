@@ -3,8 +3,6 @@
 The first line is JSON with the prefix and the documents. The second line is the SHA-256 of the first.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import tempfile
@@ -23,8 +21,8 @@ BYTES_MAX: Final = 256 << 20
 
 log = logging.getLogger(__name__)
 
-FilePath = str | os.PathLike[str]
-Stored = dict[str, tuple[msgspec.Raw, int]]
+type FilePath = str | os.PathLike[str]
+type Stored = dict[str, tuple[msgspec.Raw, int]]
 """The JSON and the revision of each document, by name."""
 
 

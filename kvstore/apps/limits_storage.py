@@ -9,7 +9,7 @@ moving window as a sliding log, a sliding window counter as a sliding counter. T
 and `tls` are those of `Client`.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # noqa: TID253 - `stepwise` edits annotations as strings
 
 import asyncio
 import time
@@ -49,7 +49,7 @@ PROBED: Final = "probe"
 """The key that a health check reads."""
 NO_RESET: Final = "the cluster's counters can only be cleared by key, not all at once"
 
-Fields = Mapping[str, Any]
+type Fields = Mapping[str, Any]
 
 
 # Requests.

@@ -1,8 +1,6 @@
 """Passes exposures (a user was given a variant) to the application's `on_exposure` callback. Exceptions from
 the callback are logged, not raised."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging
@@ -39,7 +37,7 @@ class Exposure(NamedTuple):
     variant: Variant
 
 
-OnExposure = Callable[[Exposure], object]
+type OnExposure = Callable[[Exposure], object]
 
 
 class Reporter:

@@ -5,8 +5,6 @@ calls prefer the endpoints, and the announced addresses that have answered. One 
 while its probes time out or meet another cluster.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Generator, Iterable
 from inspect import GEN_CLOSED, getgeneratorstate
@@ -14,7 +12,7 @@ from weakref import WeakSet
 
 from kvstore.client.transport.exchange import REJECTED, Event, Request, Send
 
-Probes = Generator[Send, Event]
+type Probes = Generator[Send, Event]
 
 WHICH = Request("GET", "/livez", {"KV-Cluster": "any", "KV-Timeout": "900ms", "Connection": "close"}, b"")
 """Asks where an address leads."""

@@ -1,7 +1,5 @@
 """Builds a client's TLS settings. The TLS modules are imported only if the endpoints use TLS."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING
 
@@ -13,7 +11,7 @@ if TYPE_CHECKING:
 
     from kvstore.base.tls.client import ClientTls
 
-    Trust = str | os.PathLike[str] | ssl.SSLContext | ClientTls
+    type Trust = str | os.PathLike[str] | ssl.SSLContext | ClientTls
     """The path of a CA file, or a fully configured context. kvstore's own programs pass a `ClientTls`."""
 
 

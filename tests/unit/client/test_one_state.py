@@ -1,6 +1,6 @@
 """A transaction's function sees one state, in both clients."""
 
-# ruff: noqa: F811
+# ruff: noqa: F811 - the fixtures are imported
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor

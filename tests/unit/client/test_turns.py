@@ -1,6 +1,6 @@
 """After a conflict, `transact` waits for its turn."""
 
-# ruff: noqa: F811
+# ruff: noqa: F811 - the fixtures are imported
 
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

@@ -45,7 +45,7 @@ from kvstore.node.replication.routing.held_replies import HeldReplies
 from kvstore.node.replication.routing.leaders import KnownLeaders
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.store import queries
-from kvstore.store.queries import A, WaitingQuery
+from kvstore.store.queries import WaitingQuery
 from kvstore.store.results import CommandResult
 from kvstore.types import NodeId, ShardId
 from kvstore.wire import peer
@@ -222,7 +222,7 @@ class Forwarder:
                 return
         call.finish(ReadAnswer(call.shard, value, read.clock_ms, read.staleness_s, is_remote=True))
 
-    def _waits_on(self, call: ReadCall[A], answer: A, sent_at: float) -> bool:
+    def _waits_on[A](self, call: ReadCall[A], answer: A, sent_at: float) -> bool:
         """Whether the call is a long poll that has found nothing new, and has time left."""
         if call.wait_until is None or not isinstance(call.query, WaitingQuery):
             return False
