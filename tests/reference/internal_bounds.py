@@ -72,6 +72,7 @@ client.transport.routes: CLOCK_AGE_S_MAX
 client.transport.session: BACKGROUND_S_MAX
 client.transport.sharing: END_S_MAX
 client.transactions: RERUN_S_MIN RERUN_S_MAX
+client.turn: BUSY_MAX
 client.watching: OPEN_S_MAX SILENCE_S_MAX SOUND_S_MIN READ_KEYS_MAX
 service.diagnosis.checks: CLOCK_S_MAX FREE_BYTES_MIN SYNC_S_MAX LAG_ENTRIES_MAX LOOP_LAG_S_MAX FILES_SHARE_MAX
 service.diagnosis.checks: APPLY_DELAY_S_MAX
@@ -140,6 +141,8 @@ node.splits.driver: REST_S_MIN TURN_S_MAX
 node.telemetry.audit: BURSTS_MAX
 node.telemetry.activity: KEYS_MAX SLOW_REQUESTS_MAX
 node.txn.coordinator: BACK_OFF_MAX_S FINISH_MAX
+node.txn.lines: PLACES_MAX
+node.txn.unlogged: ROUNDS_MAX
 node.txn.resolver: AGAIN_S_MAX AT_ONCE_MAX
 node.watch.feed: READS_MAX
 node.watch.interests: FILTERED_MAX

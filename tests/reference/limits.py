@@ -102,6 +102,11 @@ GROUPS = {
         ("shards of a transaction", "limits.txn_shards_max", TOO_LARGE),
         ("values that a transaction reads in one shard", "store.txn.apply:READ_BYTES_MAX", TOO_LARGE),
         (
+            "busy keys at which one `transact` waits for its turn",
+            "base.encoding.api:TURN_KEYS_MAX",
+            "it takes no turn at further ones",
+        ),
+        (
             "`prev` values of a transaction in one shard",
             "store.answer_size:SHARD_ANSWER_BYTES_MAX",
             TOO_LARGE,
