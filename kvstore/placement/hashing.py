@@ -32,6 +32,13 @@ def hash_tag(key: bytes) -> bytes:
     return key
 
 
+def tagged_prefix(key: bytes) -> bytes:
+    """Return `key` up to the end of its hash tag, or b"" if it has none. All keys that begin with the result
+    have that tag."""
+    tag = hash_tag(key)
+    return b"" if tag == key else b"".join(key.partition(b"{%b}" % tag)[:2])
+
+
 def token_of(key: bytes) -> Token:
     return Token(mmh3_x64_128_utupledigest(hash_tag(key) if _BRACE in key else key)[0])
 
@@ -74,6 +81,15 @@ class ShardMap:
         if number >= 2 * self.count:
             number >>= 1
         return ShardId(number - self.founding)
+
+    def shards_of_prefix(self, prefix: bytes, ancestor: ShardId | None = None) -> tuple[ShardId, ...]:
+        """Return the living shards that can hold keys with this prefix, in order. With `ancestor`, return
+        only those among `descendants_of(ancestor)`."""
+        shards = self.shards if ancestor is None else self.descendants_of(ancestor)
+        if hash_tag(prefix) == prefix:
+            return shards
+        shard = self.shard_of(prefix)
+        return (shard,) if ancestor is None or shard in shards else ()
 
     def is_sealed(self, shard: ShardId) -> bool:
         return shard < self.sealed

@@ -50,7 +50,8 @@ class BaseScan:
     @property
     def pos(self) -> str | None:
         """The position of the scan's snapshot, or None before the first page has arrived. A watch with
-        `from_=scan.pos` yields all changes since the snapshot."""
+        `from_=scan.pos` yields all changes since the snapshot. After a scan within one hash tag, watch only
+        keys with that tag."""
         return self._pages.pos
 
     def __bool__(self) -> bool:

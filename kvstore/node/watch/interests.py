@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from kvstore.node.watch.events import Events
-from kvstore.placement import ShardMap, hash_tag
+from kvstore.placement import ShardMap
 from kvstore.store.kv.changes import ChangeOptions
 from kvstore.types import ShardId
 
@@ -39,9 +39,7 @@ class Interest(msgspec.Struct, frozen=True):
             return [shard_map.shard_of(self.key)]
         if self.keys is not None and not self.is_wide:
             return sorted(_regrouped(self.keys, shard_map), key=shard_map.start_of)
-        if hash_tag(self.prefix) != self.prefix:
-            return [shard_map.shard_of(self.prefix)]
-        return shard_map.shards
+        return shard_map.shards_of_prefix(self.prefix)
 
     def regrouped(self, shard_map: ShardMap) -> Interest:
         """Return this interest with its `keys` grouped by the shards of a newer map."""

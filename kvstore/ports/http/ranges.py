@@ -86,8 +86,8 @@ class RangeDeleted(TypedDict):
     errors=(410, 413, 503, 504),
 )
 async def scan(exchange: Exchange) -> None:
-    """List keys in order over all shards, from one state that splits no transaction. `Accept:
-    application/x-ndjson` streams them."""
+    """List keys in order, from one state that splits no transaction. `Accept: application/x-ndjson` streams
+    them."""
     query, ranges = exchange.query, exchange.service.ranges
     freshness, is_count = Freshness(*consistency_of(query)), api.flag_of(query, "count_only")
     if "key" in query and (is_count or any(name in query for name in _OF_RANGES)):

@@ -4,10 +4,12 @@ Every state of the bank has these properties, so every default scan must show th
 
 - the accounts add up to 0, and each receipt has its copy;
 - each teller's `done` counts at least the transfers that were acknowledged before the scan began;
+- each teller's `done` equals its `twin`, which has the same hash tag;
 - each teller's `source` is at most its `seen`: it raises `source` only after a transaction that has read
   `source` and raised `seen`.
 
-A watch from the scan's position must then go on from exactly that state. Stale scans only have to succeed.
+Some scans read only the hash tag of one teller. A watch from the scan's position must then go on from exactly
+that state. Stale scans only have to succeed.
 """
 
 import json
@@ -15,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable
 from random import Random
 from typing import Any
+from urllib.parse import quote
 
 from chaos.history import Outcome
 from kvstore import levels
@@ -44,7 +47,9 @@ class Teller(Caller):
 
     def __init__(self, cluster: SimCluster, number: int, rng: Random) -> None:
         super().__init__(cluster, number, rng)
-        self.done, self.source, self.seen = (f"{BANK}{name}/{number}" for name in ("done", "source", "seen"))
+        self.tagged = f"{BANK}{{teller-{number}}}/"
+        self.done, self.twin = f"{self.tagged}done", f"{self.tagged}twin"
+        self.source, self.seen = f"{BANK}source/{number}", f"{BANK}seen/{number}"
         self.acknowledged = 0
         self._steps_left = self._receipt_count = 0
 
@@ -78,7 +83,9 @@ class Teller(Caller):
             self.acknowledged += 1
             self.finished()
 
-        self._txn([_incr(giver, -1), _incr(taker), _incr(self.done), *receipts], acknowledged)
+        self._txn(
+            [_incr(giver, -1), _incr(taker), _incr(self.done), _incr(self.twin), *receipts], acknowledged
+        )
 
     def _overwrite(self) -> None:
         other = [_incr(self.rng.choice(ACCOUNTS), 0)] if self.rng.random() < 0.5 else []
@@ -132,12 +139,17 @@ class Auditor(Caller):
         self._floors = {teller.done: teller.acknowledged for teller in self.tellers}
         self._items, draw = {}, self.rng.random()
         options = f"&consistency={consistency}&limit={self.rng.choice((8, 16, 100))}"
+        if draw > 0.85:
+            teller = self.rng.choice(self.tellers)
+            self._floors, self._query = {teller.done: teller.acknowledged}, f"prefix={quote(teller.tagged)}"
+            self._read(f"{self._query}&consistency={consistency}&limit=1", "")
+            return
         if draw < 0.2:
             self._get(f"prefix={RECEIPTS}&count_only=1{options}", self._on_count)
             return
         if draw < 0.4 and self._is_promised:
-            own = [key for each in self.tellers for key in (each.done, each.source, each.seen)]
-            self._query = "&".join(f"key={key}" for key in [*ACCOUNTS, *own])
+            own = [key for each in self.tellers for key in (each.done, each.twin, each.source, each.seen)]
+            self._query = "&".join(f"key={quote(key)}" for key in [*ACCOUNTS, *own])
         else:
             self._query = f"prefix={BANK}"
             options += f"&order={self.rng.choice(('asc', 'desc'))}"
@@ -191,6 +203,8 @@ class Auditor(Caller):
             if values[key] < floor:
                 faults.append(f"a scan lacks an acknowledged transfer: {key} is {values[key]}, not {floor}")
         for teller in self.tellers:
+            if values[teller.done] != values[teller.twin]:
+                faults.append(f"a scan shows half a transfer: {teller.done} differs from its twin")
             if values[teller.source] > values[teller.seen]:
                 faults.append(f"a scan lacks the transaction that read {teller.source} before it changed")
         return faults

@@ -1,8 +1,10 @@
+from itertools import product
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.placement.hashing import ShardMap, hash_tag, token_of
+from kvstore.placement.hashing import ShardMap, hash_tag, tagged_prefix, token_of
 from kvstore.types import META_SHARD, ShardId, Token
 
 
@@ -23,6 +25,16 @@ from kvstore.types import META_SHARD, ShardId, Token
 )
 def test_tag_is_the_first_one_that_is_not_empty(key: bytes, tag: bytes) -> None:
     assert hash_tag(key) == tag
+
+
+def test_a_prefix_is_tagged_exactly_if_no_continuation_changes_its_tag() -> None:
+    words = [bytes(each) for length in range(7) for each in product(b"{}a", repeat=length)]
+    for word in words:
+        is_settled = all(hash_tag(word + more) == hash_tag(word) for more in (b"b", b"b}", b"{b}"))
+        prefix = tagged_prefix(word)
+        assert bool(prefix) == is_settled, word
+        assert word.startswith(prefix)
+        assert not prefix or (hash_tag(prefix), tagged_prefix(prefix[:-1])) == (hash_tag(word), b""), word
 
 
 def test_keys_with_the_same_tag_share_a_shard() -> None:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from unittest.mock import patch
 
 from kvstore.base.runtime.semaphore import Semaphore
-from kvstore.service.keys.ranges import Ranges
+from kvstore.service.keys.ranges import Ranges, _Source
 from tests.sim.planted.plant import planted
 
 RESERVES = "tests/sim/stories/service/test_reserves.py::"
@@ -51,5 +51,5 @@ def scan_keeps_its_permit() -> Iterator[None]:
     sign="wait for a leader",
 )
 def scans_in_one_line() -> Iterator[None]:
-    with patch.object(Ranges, "_line_of", lambda ranges, _: ranges._leader_line):
+    with patch.object(Ranges, "_source_of", lambda *_: _Source.LEADER):
         yield
