@@ -1,12 +1,12 @@
 """A scripted cluster whose nodes take Redis commands, without the port in front of the service."""
 
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 
 from kvstore.node.features import SUPPORTED
+from kvstore.ports.redis.resp.connection import CommandContext
 from kvstore.ports.redis.service.wire import Multi, Pipeline, Watch
 from kvstore.rules.access.caller import UNRESTRICTED
 from kvstore.store.redis.space import prefix_of
@@ -65,9 +65,7 @@ class Sent:
 
 def context_of(process: Any) -> Any:
     now = process.runtime.now()
-    return SimpleNamespace(
-        caller=UNRESTRICTED, started_s=now, deadline=now + process.node.config.timeouts.request_s
-    )
+    return CommandContext(UNRESTRICTED, (None, "", ""), now, now + process.node.config.timeouts.request_s)
 
 
 class RedisScript(Script):

@@ -58,6 +58,7 @@ LINES = {
         xread streams X 0 | time | function|flush | xinfo|stream X | xinfo|groups X | xinfo|consumers X g
         subscribe NEW | psubscribe NEW | ssubscribe NEW | pubsub|numsub NEW | pubsub|shardnumsub NEW
         pubsub|channels | pubsub|shardchannels | pubsub|numpat | script|exists {SHA}
+        select 16; mget K L H S NEW | select 16; exists K L H S NEW
     """,
     FREES: f"""
         del K | unlink K | getdel K | expire K 99 | pexpire K 99999 | expireat K 9999999999 | persist K

@@ -142,7 +142,16 @@ async def subscribe(service: Service, context: Any) -> Any:
         return redis_error(error.reply.text) or error
 
 
-PARTS = {"Backend", "Guard", "BulkPuts", "LeaseGrants", "QueueReads", "NativeSender", "NativeScans"}
+PARTS = {
+    "Backend",
+    "Guard",
+    "BulkPuts",
+    "LeaseGrants",
+    "QueueReads",
+    "NativeSender",
+    "NativeReads",
+    "NativeScans",
+}
 """Classes that take a context, and that only operations call."""
 OF_EXTENSIONS = {"Documents", "Caches", "Experiments", "RateLimits"}
 """`tests/unit/extensions/test_grants.py` has a case for each of their operations."""

@@ -1,21 +1,25 @@
 """Runs Redis commands on database 16, the *native* one, whose keys are those that the HTTP API serves.
 
 This checks the caller's grants, and sends each command to the shard of its keys. The leader runs it there
-like any other command, so it is atomic and happens once. MGET, DEL and EXISTS are split up by key.
+like any other command, so it is atomic and happens once. If its keys have several hash tags, a DEL is split
+up by key, and an MGET or EXISTS reads them as a transaction (`native_reads.py`).
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import msgspec
 
 from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.base.runtime.turns import detach
-from kvstore.errors import Denied, KvError, OutcomeUnknown, TooLarge, Unavailable
+from kvstore.errors import Denied, KvError, OutcomeUnknown, ReadOnly, TooLarge, Unavailable
+from kvstore.placement import hash_tag
 from kvstore.ports.redis.engine import native
 from kvstore.ports.redis.engine.replies import CommandError, encode
 from kvstore.ports.redis.engine.table import Arguments, lookup
 from kvstore.ports.redis.service.error_replies import ABORTED, error_reply, outcome_of, reply_for
+from kvstore.ports.redis.service.origin.native_reads import NativeReads
 from kvstore.ports.redis.service.origin.native_scans import NativeScans
 from kvstore.ports.redis.service.origin.sender import EndWait, Sender
 from kvstore.ports.redis.service.wire import COMMANDS_MAX, CommandOrMulti, Multi, Pipeline
@@ -28,6 +32,7 @@ from kvstore.types import ShardId
 _BY_KEY: Final = {"mget": b"get", "del": b"del", "unlink": b"del", "exists": b"exists", "touch": b"exists"}
 _DELETES: Final = ("del", "unlink", "getdel")
 _CROSS_SLOT: Final = error_reply(native.CROSS_SLOT)
+_ONE: Final = encode(1, 2)
 
 
 class _Part(msgspec.Struct):
@@ -44,6 +49,10 @@ class _Plan(msgspec.Struct):
     """If the command was split by key, the name of the command that each part runs, such as GET for MGET."""
     refusal: bytes | None = None
 
+    @property
+    def reads_several_tags(self) -> bool:
+        return self.by_key in (b"get", b"exists")
+
 
 class NativeSender:
     def __init__(self, backend: Backend, sender: Sender) -> None:
@@ -52,6 +61,7 @@ class NativeSender:
         self._router = backend.router
         self._sender = sender
         self._scans = NativeScans(backend)
+        self._reads = NativeReads(backend)
         self._routing_keys: dict[ShardId, bytes] = {}
         """One key of each shard. Routing all pipelines for a shard by the same key lets them travel in one
         request."""
@@ -84,12 +94,19 @@ class NativeSender:
                     break
                 return [await self._scan(context, command, pipeline.protocol)]
             plan = self._plan(context, command)
+            if plan.reads_several_tags:
+                if plans:
+                    break
+                return [await self._read_together(context, pipeline, plan)]
             key_count += sum(len(part.keys) or 1 for part in plan.parts)
             if plans and key_count > self._parts_max:
                 break
             plans.append(plan)
-        parts = [part for plan in plans for part in plan.parts]
-        # This loops more than once only for a single command, such as MGET, that was split into many keys.
+        await self._run_in_rounds(context, pipeline, [part for plan in plans for part in plan.parts])
+        return [_joined(plan, self._backend.config.redis.reply_bytes_max) for plan in plans]
+
+    async def _run_in_rounds(self, context: Context, pipeline: Pipeline, parts: list[_Part]) -> None:
+        # This loops more than once only for a single command, such as DEL, that was split into many keys.
         bytes_max, byte_count = self._backend.config.redis.reply_bytes_max, 0
         for at in range(0, len(parts), self._parts_max):
             some = parts[at : at + self._parts_max]
@@ -102,7 +119,40 @@ class NativeSender:
             byte_count += sum(len(part.reply) for part in some)
             if byte_count > bytes_max or any(part.reply.startswith(b"-") for part in some):
                 break
-        return [_joined(plan, bytes_max) for plan in plans]
+
+    async def _read_together(self, context: Context, pipeline: Pipeline, plan: _Plan) -> bytes:
+        """Answers an MGET or EXISTS from one state of all its keys. A site that refuses transactions, such as
+        a standby, answers key by key."""
+        try:
+            if plan.by_key == b"get":
+                await self._get_together(context, pipeline, plan.parts)
+            else:
+                await self._find_together(context, pipeline, plan.parts)
+        except KvError as error:
+            return _refusal(error)
+        return _joined(plan, self._backend.config.redis.reply_bytes_max)
+
+    async def _get_together(self, context: Context, pipeline: Pipeline, parts: list[_Part]) -> None:
+        try:
+            values = await self._reads.values(context, [part.keys[0] for part in parts])
+        except ReadOnly:
+            await self._run_in_rounds(context, pipeline, parts)
+            return
+        replies = {key: encode(value, pipeline.protocol) for key, value in values.items()}
+        for part in parts:
+            part.reply = replies[part.keys[0]]
+
+    async def _find_together(self, context: Context, pipeline: Pipeline, parts: list[_Part]) -> None:
+        """Looks for each key alone, which reads no value, and then has a transaction confirm the result."""
+        self._reads.check_count({part.keys[0] for part in parts})
+        await self._run_in_rounds(context, pipeline, parts)
+        if any(part.reply.startswith(b"-") for part in parts):
+            return
+        with suppress(ReadOnly):
+            seen = {part.keys[0]: part.reply == _ONE for part in parts}
+            exists = await self._reads.confirmed(context, seen)
+            for part in parts:
+                part.reply = encode(int(exists[part.keys[0]]), 2)
 
     def _audit_tokens(self, context: Context, part: _Part) -> None:
         command = part.command
@@ -130,7 +180,8 @@ class NativeSender:
             keys = self._checked_keys(context, command)
         except (CommandError, KvError) as error:
             return _Plan([], refusal=_refusal(error))
-        if not isinstance(command, Multi) and (by_key := _BY_KEY.get(command[0].lower().decode())):
+        by_key = None if isinstance(command, Multi) else _BY_KEY.get(command[0].lower().decode())
+        if by_key == b"del" or (by_key and len(set(map(hash_tag, keys))) > 1):
             return _Plan([_Part([by_key, key], [key]) for key in keys], by_key)
         return _Plan([_Part(command, keys)])
 
@@ -219,7 +270,7 @@ def _joined(plan: _Plan, bytes_max: int) -> bytes:
     if plan.by_key is None:
         return plan.refusal or replies[0]
     errors = [reply for reply in replies if reply.startswith(b"-")]
-    count = replies.count(b":1\r\n")
+    count = replies.count(_ONE)
     if errors and plan.by_key == b"del" and (count or len(set(errors)) > 1):
         detail = f"{count} keys are known to be deleted: {errors[0][1:-2].decode(errors='replace')}"
         return reply_for(OutcomeUnknown(detail))
