@@ -43,7 +43,7 @@ def install(node: Node, config: Config) -> tuple[Api, list[ClientProtocol]]:
 
 def build_api(backend: Backend, control: ClusterControl) -> tuple[Api, list[ClientProtocol]]:
     service = Service(backend, control)
-    protocols: list[ClientProtocol] = [each(backend) for each in PROTOCOLS]
+    protocols: list[ClientProtocol] = [each(service) for each in PROTOCOLS]
     routes = [route for protocol in protocols for route in protocol.routes]
     routes += [route for extension in registry.EXTENSIONS for route in extension.install(service)]
     return Api(service, routes), protocols

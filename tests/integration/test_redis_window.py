@@ -94,7 +94,7 @@ def test_a_change_keeps_the_lease_and_content_type_and_a_new_value_does_not(stor
         assert port.get("t") == b"2"
 
 
-def test_keys_of_all_shards_are_read_and_deleted_one_by_one(store, port):
+def test_one_command_reads_or_deletes_keys_of_all_shards(store, port):
     keys = [f"t/{number:03}" for number in range(300)]
     with port.pipeline(transaction=False) as pipeline:
         for key in keys:

@@ -8,7 +8,7 @@ import pytest
 from kvstore import levels
 from kvstore.node.features import SUPPORTED
 from kvstore.ports.redis.service.wire import NATIVE_DB
-from kvstore.store.txn import apply
+from kvstore.store.txn import apply, queries
 from kvstore.wire import peer
 from tests.sim.stages.bank import JSON, put
 from tests.sim.stages.redis_stages import NIL, OK, RedisScript, bulk
@@ -65,11 +65,13 @@ def test_only_keys_of_several_hash_tags_have_the_limits_of_a_transaction():
     assert script.say(N2, "MGET {t}a {t}b {t}c", NATIVE_DB) == array(*[NIL] * 3)
 
 
-def test_large_values_refuse_an_mget_by_the_name_of_the_limit_but_no_exists():
+def test_large_values_refuse_an_mget_but_no_exists():
     script, one, other = started(redis={"reply_bytes_max": 2048})
     script.put(N1, one, "v" * 1500)
     assert b"redis.reply_bytes_max" in script.say(N2, f"MGET {one} {one} {other}", NATIVE_DB)
-    with patch.object(apply, "READ_BYTES_MAX", 1000):
+    with patch.object(queries, "READ_BYTES_MAX", 1000), patch.object(apply, "READ_BYTES_MAX", 1000):
+        refusal = script.say(N2, f"MGET {one} {other}", NATIVE_DB)
+        assert b"the reads of one shard have more than 1000 bytes" in refusal
         assert script.say(N2, f"EXISTS {one} {other}", NATIVE_DB) == b":1\r\n"
     assert script.process(N2).api.service.backend.answers.held_bytes == 0
 

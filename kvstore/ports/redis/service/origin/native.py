@@ -25,8 +25,8 @@ from kvstore.ports.redis.service.origin.sender import EndWait, Sender
 from kvstore.ports.redis.service.wire import COMMANDS_MAX, CommandOrMulti, Multi, Pipeline
 from kvstore.reserved import GATEWAY_TOKENS
 from kvstore.service.audit import token_act
-from kvstore.service.backend import Backend
 from kvstore.service.context import Context
+from kvstore.service.service import Service
 from kvstore.types import ShardId
 
 _BY_KEY: Final = {"mget": b"get", "del": b"del", "unlink": b"del", "exists": b"exists", "touch": b"exists"}
@@ -55,13 +55,13 @@ class _Plan(msgspec.Struct):
 
 
 class NativeSender:
-    def __init__(self, backend: Backend, sender: Sender) -> None:
-        self._backend = backend
+    def __init__(self, shared: Service, sender: Sender) -> None:
+        backend = self._backend = shared.backend
         self._guard = backend.guard
         self._router = backend.router
         self._sender = sender
         self._scans = NativeScans(backend)
-        self._reads = NativeReads(backend)
+        self._reads = NativeReads(backend.guard, shared.txns)
         self._routing_keys: dict[ShardId, bytes] = {}
         """One key of each shard. Routing all pipelines for a shard by the same key lets them travel in one
         request."""

@@ -4,8 +4,8 @@ from collections.abc import Collection, Mapping, Sequence
 
 from kvstore.errors import OutcomeUnknown, ReadTimeout
 from kvstore.reserved import PROTECTED
-from kvstore.service.backend import Backend
 from kvstore.service.context import Context
+from kvstore.service.guard import Guard
 from kvstore.service.keys.key_ops import Get
 from kvstore.service.keys.txn import TxnOutcome, Txns
 from kvstore.store.kv.ops import Item
@@ -15,9 +15,9 @@ from kvstore.store.txn.ops import OPERATORS, REVISION, Compare
 class NativeReads:
     """The reads raise ReadOnly on a site that refuses transactions, and TooLarge beyond their limits."""
 
-    def __init__(self, backend: Backend) -> None:
-        self._guard = backend.guard
-        self._txns = Txns(backend)
+    def __init__(self, guard: Guard, txns: Txns) -> None:
+        self._guard = guard
+        self._txns = txns
 
     def check_count(self, keys: Collection[bytes]) -> None:
         self._guard.check_count("the command", "txn_ops_max", len(keys), "keys of several hash tags")
@@ -28,7 +28,7 @@ class NativeReads:
         self.check_count(distinct)
         done = await self._run(context, [], [Get(key) for key in distinct])
         return {
-            key: item.value if isinstance(item, Item) and not _has_expired(key, item, done.clock_ms) else None
+            key: item.value if isinstance(item, Item) and not _has_expired(key, item, done) else None
             for key, item in zip(distinct, done.outcomes, strict=True)
         }
 
@@ -49,6 +49,7 @@ class NativeReads:
         return done
 
 
-def _has_expired(key: bytes, item: Item, clock_ms: int) -> bool:
+def _has_expired(key: bytes, item: Item, done: TxnOutcome) -> bool:
     """As in `NativeDatabase.find`, a key is absent from its deadline on, also before it is removed."""
-    return item.deadline_ms is not None and item.deadline_ms <= clock_ms and not key.startswith(PROTECTED)
+    is_due = item.deadline_ms is not None and item.deadline_ms <= done.clock_of(key)
+    return is_due and not key.startswith(PROTECTED)
