@@ -5,7 +5,9 @@ import json
 import pytest
 
 from kvstore.placement import ShardMap
+from kvstore.rules.access import tokens
 from tests.support.live_cluster import SHARDS, LiveCluster
+from tests.support.users import as_user, token_of
 from tests.unit.ports.http.txn_calls import get, incr, put
 
 A, B = (
@@ -127,3 +129,19 @@ def test_a_waiter_without_patience_reads_without_a_turn_and_leaves_the_line(clus
 def test_only_a_read_without_an_identity_may_wait_or_read_an_earlier_moment(cluster, field):
     for headers, op in (({}, put(A)), (SESSION, get(A))):
         assert send(cluster, headers, then=[op], **field)["code"] == "invalid-argument"
+
+
+def test_only_a_caller_who_may_write_a_key_gets_its_turn_and_only_the_holder_ends_it(cluster):
+    for user, grants in {"root": ["admin"], "reader": ["read a"], "writer": ["read a", "write a"]}.items():
+        hashes = {tokens.id_of(token_of(user)): tokens.hash_of(token_of(user))}
+        cluster.ask("PUT", f"/v1/roles/{user}", {"grants": grants})
+        cluster.ask("PUT", f"/v1/users/{user}", {"roles": [user], "tokens": hashes})
+    assert cluster.exchange("n1", "PUT", "/v1/auth", as_user("root"), b'{"mode": "on"}').status == 200
+
+    def state_for(user):
+        return send(cluster, as_user(user), then=[get("a")], turn=turn("same", wait_ms=0))["turn"]
+
+    assert [state_for("reader"), state_for("writer")] == ["none", "held"]
+    send(cluster, as_user("reader"), turn=turn("same"))
+    assert state_for("root") == "none"
+    assert send(cluster, turn=turn("same"))["code"] == "unauthenticated"
