@@ -12,9 +12,10 @@ from kvstore.node.txn import cuts
 from kvstore.store.engine.change_index import ChangeIndex
 from kvstore.store.engine.gaps import Gaps
 from kvstore.store.format import keys
-from kvstore.store.journal import START, Journal
+from kvstore.store.journal import START, Commit, Journal, Place
 from kvstore.store.kv import history
 from kvstore.store.machine import Machine
+from kvstore.store.ops import INT64_MAX
 from kvstore.store.splits import halves
 from kvstore.store.stream import timelines
 from tests.sim.planted.plant import planted
@@ -67,8 +68,16 @@ def cut_forgets_unfinished_commits() -> Iterator[None]:
     sign="not serializable",
 )
 def cut_overlooks_commits_that_only_read() -> Iterator[None]:
-    attempt = running_cut._attempt
-    with patch.object(running_cut, "_attempt", lambda *given: attempt(*given[:-1], False)):
+    commits_after = Journal.commits_after
+
+    def by_revisions(journal: Journal, place: Place) -> list[Commit] | None:
+        found = commits_after(journal, Place(place.revision, INT64_MAX))
+        return found and [
+            each._replace(voted=Place(each.voted.revision, 0), committed=Place(each.committed.revision, 1))
+            for each in found
+        ]
+
+    with patch.object(Journal, "commits_after", by_revisions):
         yield
 
 
