@@ -165,13 +165,13 @@ def _of_document(content: bytes) -> _Parts:
     import msgspec
 
     from kvstore.base.encoding.bodies import decoded
-    from kvstore.base.encoding.txn_bodies import EXPECTED, Txn, tests_of
+    from kvstore.base.encoding.txn_bodies import EXPECTED, TxnDocument, tests_of
     from kvstore.base.encoding.value_count import ValueLimits
 
     try:
         # The limits are the node's to check, since they depend on its settings.
         found = decoded(
-            msgspec.json.Decoder(Txn), content, EXPECTED, ValueLimits(sys.maxsize), "the document"
+            msgspec.json.Decoder(TxnDocument), content, EXPECTED, ValueLimits(sys.maxsize), "the document"
         )
         return (
             [_document_compare(each) for each in tests_of(found)],
