@@ -20,3 +20,13 @@ def encoded_answer(machine: Machine, query: Query[Any]) -> bytes:
 def ask_packed(machine: Machine, packed: list[Any]) -> Any:
     """Returns the lists that another node would get. New tests should give `Machine.query` a struct."""
     return msgspec.msgpack.decode(encoded_answer(machine, query_of(packed)))
+
+
+def holder_of(machine: Machine, name: bytes) -> list[Any] | None:
+    """The value, fence and deadline of a lock's oldest holder, and the number of waiters. For a semaphore,
+    its permits and the other holders follow. None if the lock is free."""
+    if (found := ask_packed(machine, ["lock_queue", name, 0])) is None:
+        return None
+    holders, _, waiting_count, permits = found
+    oldest, *others = (list(each[:3]) for each in holders)
+    return [*oldest, waiting_count, *([permits, others] if permits > 1 else [])]

@@ -12,7 +12,7 @@ from chaos.history import History, Operation, Outcome
 from kvstore.base.http.messages import Response
 from tests.sim.clients.caller import Ask, Attempt, Caller, parse
 from tests.sim.world.cluster import SimCluster
-from tests.support.packed_queries import ask_packed
+from tests.support.packed_queries import holder_of
 
 TTL_S = 2.0
 _JSON = {"Content-Type": "application/json"}
@@ -112,7 +112,7 @@ class LockClient(Caller):
             if leader is None:
                 continue
             replica = leader.node.host.replicas[self.cluster.shard_of(key.decode())]
-            found = ask_packed(replica.machine, ["holder", key])
+            found = holder_of(replica.machine, key)
             if found is not None and found[2] < replica.known_clock_ms - 1_000:
                 faults.append(f"lock {name} is held {replica.known_clock_ms - found[2]} ms beyond its time")
         return faults

@@ -13,7 +13,7 @@ from kvstore.store.locks import ops as locks
 from kvstore.store.outages import Outage
 from kvstore.store.queues import ops as queues
 from kvstore.store.results import OK
-from tests.support.packed_queries import ask_packed
+from tests.support.packed_queries import ask_packed, holder_of
 
 TTL_MS = 4_000
 NAME, CLAIM, SECRET = b"_locks/l", b"c" * 16, b"s" * queues.SECRET_BYTES
@@ -32,7 +32,7 @@ def etcd_lease(tablet):
 
 def lock(tablet):
     tablet.run(locks.Enter(NAME, CLAIM, 1, TTL_MS, 0, tablet.clock_ms, b""))
-    return locks.Renew(NAME, CLAIM), lambda: ask_packed(tablet.machine, ["holder", NAME])
+    return locks.Renew(NAME, CLAIM), lambda: holder_of(tablet.machine, NAME)
 
 
 def job(tablet):

@@ -25,7 +25,7 @@ from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.planted.guards import Remove
 from tests.sim.stages.script import N1, N2, N3, Pending, Script, unremembered
-from tests.support.packed_queries import ask_packed
+from tests.support.packed_queries import holder_of
 
 NAME = b"_locks/jobs"
 PATH = "/v1/locks/jobs"
@@ -67,7 +67,7 @@ def release(script: Script, at: NodeId, token: str) -> None:
 
 
 def holder(script: Script, at: NodeId = N1) -> Any:
-    return ask_packed(script.replica(at).machine, ["holder", NAME])
+    return holder_of(script.replica(at).machine, NAME)
 
 
 def waiters(script: Script, at: NodeId = N1) -> int:

@@ -13,7 +13,7 @@ from kvstore.store.locks.ops import LEAVE, WAIT
 from kvstore.store.locks.queries import ClaimAnswer
 from kvstore.types import ShardId
 from tests.support.api_node import ApiNode, Reply
-from tests.support.packed_queries import ask_packed
+from tests.support.packed_queries import holder_of
 
 JOBS = "/v1/locks/jobs"
 
@@ -40,7 +40,7 @@ def shard_of(node: ApiNode, name: bytes = b"_locks/jobs") -> ShardId:
 
 
 def holder(node: ApiNode, name: bytes = b"_locks/jobs") -> Any:
-    return ask_packed(node.router.machines[shard_of(node, name)], ["holder", name])
+    return holder_of(node.router.machines[shard_of(node, name)], name)
 
 
 def ops_of(node: ApiNode) -> list[int]:

@@ -9,7 +9,7 @@ from kvstore.store import Engines, commands
 from kvstore.store.commands import Op
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.locks import queue as lock_queue
-from tests.support.packed_queries import ask_packed
+from tests.support.packed_queries import ask_packed, holder_of
 from tests.support.tablets import Tablet
 
 NAME = b"_locks/jobs"
@@ -67,7 +67,7 @@ def pass_ms(tablet: Tablet, ms: int) -> None:
 
 
 def holder(tablet: Tablet, name: bytes = NAME) -> Any:
-    return ask_packed(tablet.machine, ["holder", name])
+    return holder_of(tablet.machine, name)
 
 
 def key_revision(tablet: Tablet) -> int:

@@ -98,7 +98,7 @@ def reads(tablet, shard):
         "gets": [tablet.get(key, at) for key in filter(owns, KEYS) for at in (None, compacted, revision - 5)],
         "deletions": [query(["deletion", key]) for key in filter(owns, KEYS)],
         "changes": [row for row in query(["changes", compacted, {"prev": True}])[0] if owns(row[2])],
-        "holders": [query(["holder", name]) for name in filter(owns, LOCKS)],
+        "holders": [query(["lock_queue", name, 10]) for name in filter(owns, LOCKS)],
         "leases": (query(["leases", leases]), query(["lease_owners", leases])),
         "ends": [row[:3] for row in query(["lease_ends", 0, 100]) if row[1] in leases],
         "attached": [
