@@ -70,6 +70,9 @@ class Caller:
         """Describe the wrong answers, at the end of the run. The shared history is checked elsewhere."""
         return []
 
+    def end_threads(self) -> None:
+        """Called when the run is over, also after an early end."""
+
     # ---- pace ------------------------------------------------------------------------------------
 
     def start(self) -> None:
@@ -141,11 +144,12 @@ class Caller:
 
 
 class Attempt:
-    """One operation, retried as often as is safe. `done` is called once. `node` is the last node tried."""
+    """One operation, retried as often as is safe. `done` is called once. `node` is the last node tried.
+    A POST that `only_reads` gets no identity, and is repeated like a GET."""
 
-    def __init__(self, caller: Caller, ask: Ask, done: Done) -> None:
+    def __init__(self, caller: Caller, ask: Ask, done: Done, *, only_reads: bool = False) -> None:
         self.caller = caller
-        self.is_write = ask.method != "GET"
+        self.is_write = ask.method != "GET" and not only_reads
         self.ask = caller.identify(ask) if self.is_write else ask
         self.done = done
         self.timeout_s = caller.timeout_s()

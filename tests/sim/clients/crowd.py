@@ -22,6 +22,7 @@ from tests.sim.clients.limit_clients import LimitClient
 from tests.sim.clients.lock_clients import LockClient
 from tests.sim.clients.payment_clients import PaymentClient
 from tests.sim.clients.probers import Prober
+from tests.sim.clients.purse_clients import purse_clients
 from tests.sim.clients.queue_clients import QueueClient
 from tests.sim.clients.scan_clients import bank_clients
 from tests.sim.clients.stale_clients import StaleClient
@@ -246,6 +247,12 @@ def scans(stage: Stage) -> Sequence[Caller]:
     return () if stage.omits(rng, 0.5) else bank_clients(stage.cluster, 140, rng)
 
 
+def purses(stage: Stage) -> Sequence[Caller]:
+    """Real clients that contend for a few keys with `transact`."""
+    rng = stage.rng_of("purses")
+    return () if stage.omits(rng, 0.4) else purse_clients(stage.cluster, 160, stage.history, rng)
+
+
 def probers(stage: Stage) -> Sequence[Caller]:
     """A reader and a writer for each node, active only around faults (`probers.py`)."""
     cluster = stage.cluster
@@ -271,6 +278,7 @@ KINDS: tuple[Callable[[Stage], Sequence[Caller]], ...] = (
     queues,
     stale_readers,
     scans,
+    purses,
 )
 
 

@@ -2,11 +2,16 @@
 
 No transfer changes the sum of all accounts, so every snapshot must show that sum. Single reads and writes of
 the same keys run concurrently and meet the transactions' locks.
+
+Most reads have no identity, and so stay out of the log. Some appends have no else-branch, and so can be
+refuted outside the log. Some wait for a turn at any node, and some of those never come back.
 """
 
-import json
+from functools import partial
 from random import Random
 from typing import Any
+
+import msgspec
 
 from chaos.history import History, Operation, Outcome
 from kvstore.base.http.messages import Response
@@ -21,6 +26,9 @@ _JSON = {"Content-Type": "application/json"}
 PATIENT_S = 4.5
 """Long enough for an answer to a prepare that is sent for the third time."""
 PATIENT_TRANSFERS = 0.8
+UNIDENTIFIED_READS = 0.7
+TURN_WAIT_MS = 200
+"""So short that one request waits it out, and the answer is never `waiting`."""
 UNKNOWN_MAX = 6
 """Maximum transfers of unknown outcome per set of accounts: each doubles the checker's search space."""
 
@@ -28,8 +36,9 @@ UNKNOWN_MAX = 6
 class Accounts:
     """The current set of accounts. After too many unknown outcomes, all clients switch to a new set."""
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, prefix: str = "account") -> None:
         self._count = count
+        self._prefix = prefix
         self._sets = 0
         self._unknown = 0
         self.renew()
@@ -37,7 +46,7 @@ class Accounts:
     def renew(self) -> None:
         self._sets += 1
         self._unknown = 0
-        self.names = [f"account{self._sets}-{number}" for number in range(self._count)]
+        self.names = [f"{self._prefix}{self._sets}-{number}" for number in range(self._count)]
 
     def doubt(self, name: str) -> None:
         """Count a transfer of unknown outcome from the account `name`."""
@@ -47,7 +56,7 @@ class Accounts:
 
     def all_sets(self) -> list[list[str]]:
         return [
-            [f"account{which}-{number}" for number in range(self._count)]
+            [f"{self._prefix}{which}-{number}" for number in range(self._count)]
             for which in range(1, self._sets + 1)
         ]
 
@@ -86,8 +95,10 @@ class TxnClient(Caller):
             self.element += 1
             argument = {"value": f"{self.number}-{self.element}"}
             self._single("put", self.rng.choice(self.lists), argument)
-        else:
+        elif draw < 0.92:
             self._txn([], [_step("get", name) for name in self.lists], self._append)
+        else:
+            self._append_in_turn()
 
     def _is_patient(self) -> bool:
         return self.world.now < self.cluster.patient_until
@@ -109,9 +120,17 @@ class TxnClient(Caller):
             self.wrong_sums.append(f"a snapshot shows half a transfer: the accounts sum up to {total}")
         self.finished()
 
-    def _append(self, seen: list[Any]) -> None:
-        """Append to all lists if none has changed since the read; otherwise note the conflict in the
-        first."""
+    def _append_in_turn(self) -> None:
+        turn = {"id": f"{self.rng.getrandbits(64):x}", "keys": [name.encode() for name in self.lists]}
+        abandons = self.rng.random() < 0.2
+        self.cluster.states["turn abandoned"] += abandons
+        answered = (lambda seen: self.finished()) if abandons else partial(self._append, turn=turn)
+        gets = [_step("get", name) for name in self.lists]
+        self._txn([], gets, answered, turn=turn | {"wait_ms": TURN_WAIT_MS})
+
+    def _append(self, seen: list[Any], turn: dict[str, Any] | None = None) -> None:
+        """Append to all lists if none has changed since the read. Some appends note a conflict in the first
+        list, some come late, and some only read."""
         self.element += 1
         element = f"{self.number}-{self.element}"
         compares = []
@@ -125,12 +144,22 @@ class TxnClient(Caller):
             old = item["value"] if item else ""
             then.append(_step("put", name, {"value": f"{old[-40:]},{element}"}))
         otherwise = [_step("put", self.lists[0], {"value": f"late {element}"})]
-        self._txn(compares, then, lambda results: self.finished(), otherwise)
+        draw, late_s = self.rng.random(), self.rng.choice((0.0, 0.0, 0.3))
+        if draw < 0.15:
+            then = [_step("get", self.lists[0])]
+        send = partial(self._txn, compares, then, lambda results: self.finished(), turn=turn)
+        self.world.after(late_s, send, otherwise if draw > 0.6 else None)
 
     # ---- requests --------------------------------------------------------------------------------
 
     def _txn(
-        self, compares: list[Any], then: list[Any], answered: Any, otherwise: list[Any] | None = None
+        self,
+        compares: list[Any],
+        then: list[Any],
+        answered: Any,
+        otherwise: list[Any] | None = None,
+        *,
+        turn: dict[str, Any] | None = None,
     ) -> None:
         argument = {"if": compares, "then": then, "else": otherwise or []}
         operation = self.history.invoke(self.number, "txn", "", argument, self.world.now)
@@ -138,7 +167,10 @@ class TxnClient(Caller):
             "if": [{"key": each["key"], each["field"]: {"eq": each["eq"]}} for each in compares],
             "then": [_op(step) for step in then],
             "else": [_op(step) for step in otherwise or []],
+            **({"turn": turn} if turn else {}),
         }
+        is_pure = all(step["kind"] == "get" for step in (*then, *(otherwise or ())))
+        only_reads = is_pure and (turn is not None or self.rng.random() < UNIDENTIFIED_READS)
 
         def done(outcome: Outcome, response: Response | None) -> None:
             operation.node = attempt.node
@@ -155,7 +187,9 @@ class TxnClient(Caller):
                 self.cluster.states["transaction over shards"] += 1
             answered(results)
 
-        attempt = Attempt(self, Ask("POST", "/v1/txn", _JSON, json.dumps(body).encode()), done)
+        attempt = Attempt(
+            self, Ask("POST", "/v1/txn", _JSON, msgspec.json.encode(body)), done, only_reads=only_reads
+        )
         attempt.send()
 
     def _single(self, kind: str, key: str, argument: dict[str, Any] | None) -> None:

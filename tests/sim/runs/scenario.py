@@ -44,6 +44,7 @@ from tests.sim.checks.membership import unmet_placements
 from tests.sim.checks.pace import DRIFT_MAX
 from tests.sim.checks.promises import watch_promises
 from tests.sim.checks.swallowed import noting_swallowed
+from tests.sim.checks.txn_paths import counting_txn_paths
 from tests.sim.checks.zones import exposed_shards
 from tests.sim.clients.backup_clients import SHORT_PIN_MS
 from tests.sim.clients.caller import Caller
@@ -59,6 +60,7 @@ from tests.sim.runs.rolling_upgrade import ReleaseWatch, RollingUpgrade
 from tests.sim.runs.waits import periods, wait_while
 from tests.sim.world.cluster import Machine, Process, SimCluster
 from tests.sim.world.kept_logs import draw_log_sizes
+from tests.sim.world.kvctl import virtual_transactions
 from tests.sim.world.large_values import large_values_of_seed, values_in_heads
 from tests.sim.world.real_tablets import put_on_rocksdb
 from tests.sim.world.shape import Shape
@@ -275,6 +277,8 @@ class Scenario:
                 nullcontext() if self.changes is None else small_splits(Random(f"{self.seed}/slices")),
                 noting_swallowed(self.errors),
                 blocks_of_seed(self.seed),
+                virtual_transactions(self.world),
+                counting_txn_paths(self.states.counts),
                 slices if self.may_apply_slowly else nullcontext(),
                 values_in_heads if self.keeps_values_in_heads else large_values_of_seed(self.seed),
             ):
@@ -284,6 +288,8 @@ class Scenario:
             self._check_history()
             raise
         finally:
+            for client in self.clients:
+                client.end_threads()
             self.history.close()
             for machine in self.cluster.machines.values():
                 machine.on_death()

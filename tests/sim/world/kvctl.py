@@ -27,7 +27,8 @@ from kvstore.cli.global_settings import Settings
 from kvstore.cli.main import cli
 from kvstore.client.base import driver as base_driver
 from kvstore.client.base import job, supervisor
-from kvstore.client.blocking import coordination, driver
+from kvstore.client.base import txn as base_txn
+from kvstore.client.blocking import coordination, driver, txn
 from kvstore.client.transport.exchange import CLOSED, QUIET, REJECTED, Failure, Fault, Reply, Send
 from tests.sim.world import threads
 from tests.sim.world.cluster import SimCluster
@@ -168,6 +169,13 @@ def virtual_clients(world: World) -> Iterator[None]:
         patch.object(coordination.Renewer, "_flag_type", Event),
         patch.object(logging.getLogger("kvstore.client.locks"), "disabled", True),
     ):
+        yield
+
+
+@contextmanager
+def virtual_transactions(world: World) -> Iterator[None]:
+    """Gives `transact` the world's clock and random numbers (`txn_driver.py`)."""
+    with _virtual(world, txn, base_txn):
         yield
 
 

@@ -113,6 +113,10 @@ class Future:
 
     def result(self) -> Any:
         self.ended.wait()
+        return self.outcome()
+
+    def outcome(self) -> Any:
+        """Like `result` of a future that has ended, but also outside a thread."""
         if self._is_raised:
             raise self._outcome
         return self._outcome

@@ -9,6 +9,7 @@ from tests.sim.clients.caller import Caller
 from tests.sim.clients.etcd_clients import PREFIX, EtcdClient
 from tests.sim.clients.key_clients import Client
 from tests.sim.clients.payment_clients import PaymentClient
+from tests.sim.clients.purse_clients import purse_clients
 from tests.sim.clients.queue_clients import QueueClient
 from tests.sim.clients.redis_clients import RegisterClient
 from tests.sim.clients.scan_clients import bank_clients
@@ -59,6 +60,11 @@ class Queues(Clients):
 class Scans(Clients):
     def gather(self, history: History) -> list[Caller]:
         return bank_clients(self.cluster, 140, self.rng)
+
+
+class Transactions(Clients):
+    def gather(self, history: History) -> list[Caller]:
+        return purse_clients(self.cluster, 160, history, self.rng)
 
 
 class Stop(Part):

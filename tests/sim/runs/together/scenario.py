@@ -83,6 +83,7 @@ PARTS: dict[str, type[Part]] = {
     "redis": people.Redis,
     "queues": people.Queues,
     "scans": people.Scans,
+    "transactions": people.Transactions,
     "holding": Holding,
     "freeing": Freeing,
     "schedules": Scheduling,

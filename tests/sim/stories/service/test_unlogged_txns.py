@@ -1,0 +1,196 @@
+"""Reads and refutations that stay out of the log show only states that the store has had."""
+
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+import msgspec
+import pytest
+
+from kvstore.base.runtime.promises import Promise, spawn
+from kvstore.client.blocking.txn import Transaction
+from kvstore.errors import Conflict, NotApplied
+from kvstore.store.txn.queries import ReadKeys
+from tests.sim.stages.bank import JSON, OPENING, Bank, get, incr, put
+from tests.sim.stages.recovering import leave_behind, lose, recover
+from tests.sim.stages.rivals import rivals_in
+from tests.sim.stages.script import N1, N2, N3, Pending
+from tests.sim.stages.standby import Standby, cut, keys
+from tests.sim.world.kvctl import virtual_transactions
+from tests.sim.world.threads import Event
+from tests.sim.world.txn_driver import TxnDriver
+
+IDENTITY = {"KV_Session": "7" * 32, "KV_Sequence": "1", "KV_Acked_Below": "1"}
+
+
+def answer_of(bank: Bank, pending: Pending) -> Any:
+    bank.script.run_until(lambda: pending.is_done, 7.0, "the transaction is answered")
+    assert pending.status == 200, pending.response
+    return msgspec.json.decode(pending.response.body)
+
+
+def values_of(answer: Any) -> list[str | None]:
+    return [each.get("value") for each in answer["results"]]
+
+
+def unchanged(bank: Bank, key: str) -> dict[str, Any]:
+    return {"key": key, "revision": {"eq": int(bank.script.get(N1, key).headers["KV-Revision"])}}
+
+
+def read_around(bank: Bank, names: list[str], change: Callable[[], object]) -> list[str | None]:
+    """Read keys at n1. Shard 1 gets its first query only after `change`, and the others before."""
+    router, changed = bank.script.process(N1).node.router, Promise()
+    read = router.read
+
+    async def read_late(*arguments: Any) -> Any:
+        await changed
+        return await read(*arguments)
+
+    def read_some_late(shard: int, query: Any, *how: Any, **more: Any) -> Any:
+        if shard == 1 and isinstance(query, ReadKeys):
+            router.read = read
+            return spawn(read_late(shard, query, *how))
+        return read(shard, query, *how, **more)
+
+    router.read = read_some_late
+    pending = bank.send(N1, [get(name) for name in names])
+    bank.script.run(0.1)
+    assert not pending.is_done
+    change()
+    bank.script.run(0.1)
+    changed.resolve(None)
+    return values_of(answer_of(bank, pending))
+
+
+# ---- rounds
+
+
+def test_a_transfer_between_the_queries_of_a_round_is_shown_whole() -> None:
+    bank = Bank()
+    found = read_around(bank, bank.accounts[:2], lambda: answer_of(bank, bank.transfer(N3)))
+    assert sum(map(int, found)) == 2 * OPENING, "half a transfer"
+
+
+@pytest.mark.slow
+def test_a_read_does_not_show_a_later_put_without_the_earlier_one() -> None:
+    bank = Bank()
+    accounts = bank.accounts[:2]
+    found = read_around(bank, accounts, lambda: [bank.script.put(N3, each, "new") for each in accounts])
+    assert found == ["new", "new"], "the second put without the first"
+
+
+@pytest.mark.slow
+def test_a_key_that_moves_between_the_queries_of_a_round_is_found() -> None:
+    bank = Bank()
+    here, there = bank.key_in(0, "place"), bank.key_in(1, "place")
+    bank.script.put(N1, there, "coin")
+    found = read_around(
+        bank, [here, there], lambda: bank.ask(N3, [{"op": "delete", "key": there}, put(here, "coin")])
+    )
+    assert found == ["coin", None], "the coin is in neither place"
+
+
+@pytest.mark.slow
+def test_a_read_waits_for_a_transfer_that_only_one_shard_has_committed() -> None:
+    bank = Bank()
+    bank.lose_decisions(N2)
+    bank.transfer(N3)
+    bank.script.run(0.2)
+    assert (bank.is_held(0), bank.is_held(1)) == (False, True)
+    pending = bank.send(N1, [get(account) for account in bank.accounts[:2]])
+    bank.script.run(0.1)
+    bank.script.mend()
+    assert values_of(answer_of(bank, pending)) == [str(OPENING - 1), str(OPENING + 1)], "half a transfer"
+
+
+@pytest.mark.slow
+def test_a_read_as_of_an_earlier_one_shows_no_later_change() -> None:
+    bank = Bank()
+    first, second, other = *bank.accounts[:2], bank.key_in(1, "other")
+    as_of = answer_of(bank, bank.send(N1, [get(other)], [unchanged(bank, first)]))["as_of"]
+    answer_of(bank, bank.transfer(N3))
+
+    def succeeds(key: str) -> bool:
+        body = msgspec.json.encode({"then": [get(key)], "as_of": as_of})
+        return answer_of(bank, bank.script.send(N2, "POST", "/v1/txn", body, JSON))["succeeded"]
+
+    assert succeeds(other)
+    assert not succeeds(second), "a later change is shown"
+
+
+# ---- refutations
+
+
+@pytest.mark.slow
+def test_the_retry_of_an_applied_commit_is_not_refuted_by_its_own_change() -> None:
+    bank = Bank()
+    for sequence, accounts in enumerate((bank.accounts[:2], bank.accounts[:1]), 1):
+        compares, steps = [unchanged(bank, each) for each in accounts], [incr(each, 1) for each in accounts]
+        for name in (N3, N1, N2, N3):
+            pending = bank.send(name, steps, compares, **IDENTITY | {"KV_Sequence": str(sequence)})
+            assert answer_of(bank, pending)["succeeded"], "an applied commit is reported as lost"
+            bank.script.run(0.2)
+    assert bank.balances() == [OPENING + 2, OPENING + 1, OPENING]
+
+
+# ---- other histories
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("earlier_count", [1, 2], ids=["by compares", "as of the earlier read"])
+def test_a_function_does_not_join_reads_from_before_and_after_a_recovery(earlier_count: int) -> None:
+    """n1 lacks a transfer within shard 1. The function reads its first half, and then only n1 is left."""
+    bank = Bank()
+    script, source, target = bank.script, bank.accounts[1], bank.key_in(1, "other")
+    script.put(N1, target, str(OPENING))
+    script.run(0.2)
+    leave_behind(script, 1)
+    assert bank.ask(N2, [incr(source, -1), incr(target, 1)]).status == 200
+    has_read, is_recovered, seen = Event(), Event(), []
+
+    def audit(txn: Transaction) -> None:
+        first = [txn.get(each) for each in (source, bank.accounts[2])[:earlier_count]][0]
+        has_read.set()
+        is_recovered.wait()
+        seen.append([int(first.value), int(txn.get(target).value)])
+
+    with rivals_in(script) as rivals:
+        client = rivals.client(N2, N1)
+        client.timeout_s = 60.0
+        future = client.start(lambda: client.transact(audit))
+        script.run_until(has_read.is_set, 10.0, "the function reads")
+        lose(script, N2, N3)
+        script.mend()
+        script.run(2.0)
+        recover(script)
+        script.fill(N1, 20)
+        is_recovered.set()
+        rivals.result(future)
+    assert seen == [[OPENING, OPENING]]
+
+
+@pytest.mark.slow
+def test_a_function_on_a_standby_sees_one_cut_and_cannot_write() -> None:
+    standby, names = Standby(nodes=3, shards=4), [f"k{number}" for number in range(8)]
+    standby.claim()
+    standby.feed(keys(*((name, "1") for name in names)), cut(1))
+    client = TxnDriver(standby.cluster, Random(1))
+    has_read, is_fed, seen = Event(), Event(), []
+
+    def audit(txn: Transaction) -> None:
+        values = [txn.get(name).text for name in names[:4]]
+        has_read.set()
+        is_fed.wait()
+        seen.append({*values, *(txn.get(name).text for name in names[4:])})
+        txn.put(names[0], "3")
+
+    with virtual_transactions(standby.world):
+        future = client.start(lambda: client.transact(audit))
+        standby.run_until(has_read.is_set, 5.0, "the function reads")
+        standby.feed(keys(*((name, "2") for name in names)), cut(2))
+        is_fed.set()
+        standby.run_until(future.ended.is_set, 10.0, "the call ends")
+    with pytest.raises(NotApplied) as raised:
+        future.outcome()
+    assert not isinstance(raised.value, Conflict)
+    assert seen == [{"2"}]
