@@ -8,8 +8,10 @@ import msgspec
 import pytest
 
 from kvstore.base.runtime.promises import Promise, spawn
+from kvstore.client import op, when
 from kvstore.client.blocking.txn import Transaction
-from kvstore.errors import Conflict, NotApplied
+from kvstore.client.transactions import commit
+from kvstore.errors import NotApplied
 from kvstore.store.txn.queries import ReadKeys
 from tests.sim.stages.bank import JSON, OPENING, Bank, get, incr, put
 from tests.sim.stages.recovering import leave_behind, lose, recover
@@ -170,27 +172,20 @@ def test_a_function_does_not_join_reads_from_before_and_after_a_recovery(earlier
 
 
 @pytest.mark.slow
-def test_a_function_on_a_standby_sees_one_cut_and_cannot_write() -> None:
+def test_a_standby_neither_reads_several_keys_nor_refutes_a_commit() -> None:
+    """Its mirror takes no locks, and its revisions are not the source's."""
     standby, names = Standby(nodes=3, shards=4), [f"k{number}" for number in range(8)]
     standby.claim()
     standby.feed(keys(*((name, "1") for name in names)), cut(1))
     client = TxnDriver(standby.cluster, Random(1))
-    has_read, is_fed, seen = Event(), Event(), []
-
-    def audit(txn: Transaction) -> None:
-        values = [txn.get(name).text for name in names[:4]]
-        has_read.set()
-        is_fed.wait()
-        seen.append({*values, *(txn.get(name).text for name in names[4:])})
-        txn.put(names[0], "3")
-
+    hopeless = commit([when(names[0]).revision.eq(1)], [op.put(name, "2") for name in names], [])
     with virtual_transactions(standby.world):
-        future = client.start(lambda: client.transact(audit))
-        standby.run_until(has_read.is_set, 5.0, "the function reads")
-        standby.feed(keys(*((name, "2") for name in names)), cut(2))
-        is_fed.set()
-        standby.run_until(future.ended.is_set, 10.0, "the call ends")
-    with pytest.raises(NotApplied) as raised:
-        future.outcome()
-    assert not isinstance(raised.value, Conflict)
-    assert seen == [{"2"}]
+        for work in (
+            lambda: client.get_all(*names),
+            lambda: client.transact(lambda txn: [txn.get(name) for name in names]),
+            lambda: client.call(hopeless, None),
+        ):
+            future = client.start(work)
+            standby.run_until(future.ended.is_set, 10.0, "the call ends")
+            with pytest.raises(NotApplied, match="read-only standby"):
+                future.outcome()
