@@ -1,4 +1,4 @@
-"""Bugs in the reads and refutations that stay out of the log, and in the reads of a transaction's function."""
+"""Bugs in the reads and refutations that stay out of the log, and in the reads of `transact`."""
 
 from collections.abc import Iterator
 from typing import Any
