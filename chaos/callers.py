@@ -177,6 +177,13 @@ class Caller:
     def address(self) -> str:
         return self._endpoints[self.choose_node()]
 
+    @property
+    def addresses(self) -> list[str]:
+        """For the Python client: that of the pinned node, or else all, in random order."""
+        if self._pin in self._endpoints:
+            return [self.address]
+        return self.rng.sample([*self._endpoints.values()], len(self._endpoints))
+
     def connect(self, node: str = "") -> Connection:
         """Open a separate connection, for a stream. The caller must close it."""
         return Connection(self._endpoints[node or self._node])

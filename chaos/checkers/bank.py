@@ -5,6 +5,7 @@
 | open | `{"accounts": {key: balance}}` |
 | transfer | `{"deltas": {key: by}, "receipt": key, "leaders": [node, ...]}` |
 | snapshot | `{"accounts": [key, ...]}` |
+| view | none. It is what one run of a function under `transact` has read, even if the run was void |
 | page | `{"number": of the page in its scan of all accounts}` |
 | receipt | |
 | rest | |
@@ -16,10 +17,10 @@ number of transactions that a node still held prepared at the end of the run.
 A search over all orders is infeasible, because every snapshot joins all accounts into one object. It is also
 unnecessary, because the revisions in the answers give each account's order. The checks are:
 
-- the balances of every snapshot and every scan add up to the opening sum;
+- the balances of every snapshot, every scan and every view of all accounts add up to the opening sum;
 - all answers agree on an account's balance at a revision, and no two transfers share a revision;
 - snapshots are totally ordered, and each transfer is entirely before or after each snapshot;
-- a scan shows each transfer entirely or not at all;
+- a scan shows each transfer entirely or not at all, and so does a view, as far as it has the accounts;
 - an answer is at least as new as all answers that arrived before its request was sent;
 - a client's receipt counts its transfers: none is lost or applied twice;
 - no transaction is left prepared.
@@ -31,7 +32,7 @@ from collections.abc import Iterable, Sequence
 
 from chaos.history import Operation
 
-KINDS = frozenset({"open", "transfer", "snapshot", "receipt"})
+KINDS = frozenset({"open", "transfer", "snapshot", "view", "receipt"})
 SPANNING_MIN = 0.9
 """Minimum share of transfers that must span shards with different leaders for the run to be conclusive."""
 
@@ -71,18 +72,19 @@ def _scans(history: Sequence[Operation]) -> list[Operation]:
 
 
 def _split_transfers(done: Sequence[Operation]) -> list[str]:
-    """Check the transfer that made each revision that a scan shows: the scan has its other account too."""
+    """Check the transfer that made each revision that a scan or view shows: its other account is as new."""
     transfers = {
         (key, _items(each)[key][1]): each for each in done if each.kind == "transfer" for key in _items(each)
     }
     faults = []
-    for scan in (each for each in done if each.kind == "scan"):
+    for scan in (each for each in done if each.kind in ("scan", "view")):
         shown = {key: revision for key, (_, revision) in _items(scan).items()}
         for transfer in filter(None, map(transfers.get, shown.items())):
-            if any(shown.get(key, 0) < _items(transfer)[key][1] for key in transfer.argument["deltas"]):
+            accounts = [key for key in transfer.argument["deltas"] if key in shown or scan.kind == "scan"]
+            if any(shown.get(key, 0) < _items(transfer)[key][1] for key in accounts):
                 faults.append(
-                    f"the scan of client {scan.process} at {scan.invoked:.3f} shows a part of what client "
-                    f"{transfer.process} moved at {transfer.invoked:.3f}"
+                    f"the {scan.kind} of client {scan.process} at {scan.invoked:.3f} shows a part of what "
+                    f"client {transfer.process} moved at {transfer.invoked:.3f}"
                 )
     return faults[:5]
 
@@ -105,7 +107,9 @@ def _sums(operations: Sequence[Operation], done: Sequence[Operation]) -> list[st
     total, count = sum(sum(each.values()) for each in opened), sum(map(len, opened))
     faults = []
     for snapshot in done:
-        if snapshot.kind in ("snapshot", "scan"):
+        if snapshot.kind in ("snapshot", "scan") or (
+            snapshot.kind == "view" and len(_items(snapshot)) == count
+        ):
             found = sum(balance for balance, _ in _items(snapshot).values())
             if found != total or len(_items(snapshot)) != count:
                 faults.append(

@@ -1,19 +1,24 @@
 """Lists that grow: by compare-and-set of one key, and together with others in transactions."""
 
 import json
+from functools import partial
 from typing import Any
 
 from chaos.callers import Caller
 from chaos.exchange import Reply
+from chaos.function_runs import FunctionRun
 from chaos.history import Operation
+from chaos.real_client import CALLS, client_of
 from chaos.workloads.base import FinalRead, Workload, reader
+from kvstore.client import AsyncClient, AsyncTransaction
 
 Step = dict[str, Any]
 
 
 class Append(Workload):
     """Appends to lists stored as values: every element must stay, in order. Lists come in groups of three on
-    different shards. A step appends to one list, or to all three if none changed since it was read."""
+    different shards. A step appends to one list, or to all three if none changed since it was read. Some
+    steps do so by the Python client's `transact`."""
 
     name = "append"
 
@@ -22,8 +27,13 @@ class Append(Workload):
 
     async def step(self, caller: Caller) -> None:
         group, element = self.keys.draw(caller), self.keys.value()
-        if caller.rng.random() < 0.3:
+        if (draw := caller.rng.random()) < 0.3:
             await self._grow_one(caller, caller.rng.choice(_lists(group)), element)
+        elif draw < 0.45:
+            async with client_of(caller) as kv:
+                for _ in range(CALLS):
+                    await kv.transact(partial(self._grow_some, caller, _lists(group)))
+                await _get_all(caller, kv, _lists(group))
         else:
             await self._grow_all(caller, _lists(group), element)
 
@@ -61,8 +71,28 @@ class Append(Workload):
             if written.outcome != "ok" or written.result["succeeded"]:
                 return
 
+    async def _grow_some(self, caller: Caller, lists: list[str], t: AsyncTransaction) -> None:
+        """Read all lists, one by one, and append to some. Without an append there is no commit."""
+        run = FunctionRun(caller)
+        with run.reading(lists):
+            for name in caller.rng.sample(lists, len(lists)):
+                run.note([name], [await t.get(name)])
+        element, longer = self.keys.value(), {}
+        for name in caller.rng.sample(lists, caller.rng.randint(0, len(lists))):
+            item = run.seen[name]
+            longer[name] = element if item is None else f"{item.text} {element}"
+        if longer:
+            with run.committing(t, longer):
+                await t.commit()
+
     def final_reads(self) -> list[FinalRead]:
         return [reader(name) for group in self.keys.all() for name in _lists(group)]
+
+
+async def _get_all(caller: Caller, kv: AsyncClient, lists: list[str]) -> None:
+    run = FunctionRun(caller)
+    with run.reading(lists):
+        run.note(lists, await kv.get_all(*lists))
 
 
 def _lists(group: str) -> list[str]:

@@ -2,15 +2,19 @@
 
 import asyncio
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 from urllib.parse import quote
 
 from chaos.callers import Caller
-from chaos.checkers.bank import check_bank, doubts_of_bank
+from chaos.checkers.bank import Items, check_bank, doubts_of_bank
 from chaos.exchange import Lost, NotSent, Reply
+from chaos.function_runs import outcome_of
 from chaos.history import Operation
+from chaos.real_client import CALLS, client_of
 from chaos.workloads.base import FinalRead, Workload
+from kvstore.client import AsyncClient, AsyncTransaction, Item, KvError
 
 OPENING = 100
 ACCOUNTS_PER_SHARD = 2
@@ -68,6 +72,11 @@ class Bank(Workload):
             await self._snapshot(caller)
         elif draw < 0.3:
             await self._scan(caller)
+        elif draw < 0.4:
+            async with client_of(caller) as kv:
+                for _ in range(CALLS):
+                    await self._transact(caller, kv)
+                await self._get_all(caller, kv)
         else:
             await self._transfer(caller)
 
@@ -87,17 +96,46 @@ class Bank(Workload):
     # ---- operations ------------------------------------------------------------------------------
 
     async def _transfer(self, caller: Caller) -> Operation:
+        argument = await self._draw_transfer(caller)
+        steps = {**argument["deltas"], argument["receipt"]: 1}
+        ops = [{"op": "incr", "key": key, "by": by} for key, by in steps.items()]
+        return await self._txn(caller, "transfer", argument, ops)
+
+    async def _transact(self, caller: Caller, kv: AsyncClient) -> None:
+        """Transfer by a function that reads the balances first, and at times all other balances too."""
+        argument = await self._draw_transfer(caller)
+        deltas, receipt = argument["deltas"], argument["receipt"]
+        accounts = [*(self._shards if caller.rng.random() < 0.2 else deltas)]
+
+        async def transfer(t: AsyncTransaction) -> tuple[AsyncTransaction, dict[str, int]]:
+            with _viewing(caller) as seen:
+                for key in caller.rng.sample(accounts, len(accounts)):
+                    seen[key] = _balance(await t.get(key))
+            balances = {key: seen[key][0] + by for key, by in deltas.items()}
+            for key, balance in balances.items():
+                t.put(key, str(balance))
+            t.incr(receipt)
+            return t, balances
+
+        with _recording(caller, "transfer", argument) as items:
+            t, balances = await kv.transact(transfer)
+            assert t.committed is not None, "the function has written"
+            *puts, count = t.committed.results
+            items.update({key: [balances[key], put.revision] for key, put in zip(deltas, puts, strict=True)})
+            items[receipt] = [count.value, count.revision]
+
+    async def _get_all(self, caller: Caller, kv: AsyncClient) -> None:
+        accounts = list(self._shards)
+        with _recording(caller, "snapshot", {"accounts": accounts}) as items:
+            items.update(zip(accounts, map(_balance, await kv.get_all(*accounts)), strict=True))
+
+    async def _draw_transfer(self, caller: Caller) -> dict[str, Any]:
         self._clients.add(caller.number)
         await self._learn_leaders(caller)
         source, target = self._pair(caller)
         amount, receipt = caller.rng.randint(1, 5), _receipt(caller.number)
         leaders = [self._leaders.get(self._shards[key]) or "nobody" for key in (source, target)]
-        argument = {"deltas": {source: -amount, target: amount}, "receipt": receipt, "leaders": leaders}
-        ops = [
-            {"op": "incr", "key": key, "by": by}
-            for key, by in ((source, -amount), (target, amount), (receipt, 1))
-        ]
-        return await self._txn(caller, "transfer", argument, ops)
+        return {"deltas": {source: -amount, target: amount}, "receipt": receipt, "leaders": leaders}
 
     def _pair(self, caller: Caller) -> tuple[str, str]:
         """Choose two accounts, preferably on shards with different leaders."""
@@ -206,6 +244,32 @@ class Bank(Workload):
             connection.close()
         content: dict[str, Any] = json.loads(reply.body)
         return content
+
+
+@contextmanager
+def _recording(caller: Caller, kind: str, argument: dict[str, Any]) -> Iterator[Items]:
+    """Record a call of the Python client, which fills in the items."""
+    operation, items = caller.begin(kind, "", argument), Items()
+    try:
+        yield items
+    except KvError as error:
+        caller.complete(operation, outcome_of(error), None, error.code)
+        raise
+    caller.complete(operation, "ok", {"items": items})
+
+
+@contextmanager
+def _viewing(caller: Caller) -> Iterator[Items]:
+    """Record what one run of a function reads, however that run ends."""
+    operation, items = caller.begin("view", "", None), Items()
+    try:
+        yield items
+    finally:
+        caller.complete(operation, "ok" if items else "refused", {"items": items})
+
+
+def _balance(item: Item | None) -> list[int]:
+    return [0, 0] if item is None else [int(item.value), item.revision]
 
 
 def _page(reply: Reply) -> dict[str, Any]:

@@ -61,6 +61,15 @@ def test_the_pages_of_a_scan_show_the_state_of_its_beginning() -> None:
     assert ("sums differ" in wrong_sum, "shows a part" in split) == (True, True)
 
 
+def test_a_function_may_see_some_accounts_but_no_half_of_a_transfer() -> None:
+    def faults_with(items: dict[str, list[int]]) -> list[str]:
+        return check_bank([*GOOD, Operation(3, "view", "", None, 0.95, 1.2, "ok", {"items": items})])
+
+    assert faults_with({A: [9, 2]}) == faults_with({A: [10, 1], B: [10, 1]}) == []
+    [wrong_sum, split] = faults_with({A: [10, 1], B: [11, 2]})
+    assert ("sums differ" in wrong_sum, "the view of client 3" in split) == (True, True)
+
+
 def test_history_that_can_be_explained_passes() -> None:
     assert check_bank(GOOD) == []
     assert check_bank([]) == []
