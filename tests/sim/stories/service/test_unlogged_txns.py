@@ -1,6 +1,7 @@
 """Reads and refutations that stay out of the log show only states that the store has had."""
 
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -133,6 +134,21 @@ def test_the_retry_of_an_applied_commit_is_not_refuted_by_its_own_change() -> No
             assert answer_of(bank, pending)["succeeded"], "an applied commit is reported as lost"
             bank.script.run(0.2)
     assert bank.balances() == [OPENING + 2, OPENING + 1, OPENING]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("splits", [False, True])
+@pytest.mark.parametrize("step", [get, partial(incr, by=1)], ids=["reads", "writes"])
+def test_a_retry_is_not_refuted_by_a_shard_in_which_it_only_compared(step: Any, splits: bool) -> None:
+    bank = Bank()
+    steps, compares = [step(bank.accounts[0])], [unchanged(bank, bank.accounts[1])]
+    first = answer_of(bank, bank.send(N3, steps, compares, **IDENTITY))
+    bank.script.put(N1, bank.accounts[1], "changed")
+    if splits:
+        bank.script.split(8)
+    bank.script.run(0.5)
+    again = answer_of(bank, bank.send(N1, steps, compares, **IDENTITY))
+    assert (again["succeeded"], values_of(again)) == (True, values_of(first))
 
 
 # ---- other histories
