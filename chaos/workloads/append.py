@@ -12,7 +12,7 @@ from chaos.real_client import CALLS, client_of
 from chaos.workloads.base import FinalRead, Workload, reader
 from kvstore.client import AsyncClient, AsyncTransaction
 
-Step = dict[str, Any]
+type Step = dict[str, Any]
 
 
 class Append(Workload):

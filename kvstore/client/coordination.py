@@ -10,8 +10,6 @@ expired. Work that is already in progress at that moment is stopped only by the 
 must reject a fence lower than one it has seen.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable
@@ -25,7 +23,7 @@ from kvstore.client.transport import codec, probes, sites
 from kvstore.client.transport.codec import Garbled
 from kvstore.client.transport.exchange import CLIENT_CLOSED, Event, Reply, Sleep
 from kvstore.client.transport.place import Place
-from kvstore.client.transport.plan import ATTEMPT_S_MIN, ApiCall, ClientCore, Kind, Plan, T, execute
+from kvstore.client.transport.plan import ATTEMPT_S_MIN, ApiCall, ClientCore, Kind, Plan, execute
 from kvstore.client.transport.routes import Routes
 from kvstore.client.transport.session import Ticket
 from kvstore.errors import (
@@ -80,7 +78,7 @@ def _ttl_of(reply: Reply) -> float:
 
 # Leases.
 
-Release = ApiCall[bool]
+type Release = ApiCall[bool]
 
 
 class Granted(NamedTuple):
@@ -648,7 +646,9 @@ class HeldClaim:
         return Sleep(min(max(RENEWAL_S_MIN, seconds), self.remaining_s))
 
 
-def _through_outage(core: ClientCore, call: ApiCall[T], event: Event, is_over: Callable[[], bool]) -> Plan[T]:
+def _through_outage[T](
+    core: ClientCore, call: ApiCall[T], event: Event, is_over: Callable[[], bool]
+) -> Plan[T]:
     """Repeat a call for as long as the store is down or closed, unless `is_over`."""
     timeout_s = RELEASE_S_MAX
     while True:

@@ -7,7 +7,7 @@ from msgspec import Meta
 
 from kvstore.types import ShardId
 
-Count = Annotated[int, Meta(ge=0)]
+type Count = Annotated[int, Meta(ge=0)]
 
 
 class TurnRequest(msgspec.Struct, frozen=True, array_like=True):

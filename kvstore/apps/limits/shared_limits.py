@@ -5,8 +5,6 @@ An allowance is quota that the cluster has charged in advance, and that this pro
 shadow policy only reports what it would have rejected.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Mapping
@@ -53,9 +51,9 @@ PREFETCH_MIN: Final = 20
 """The smallest allowance worth fetching: an allowance costs a request of its own, while checks share
 theirs."""
 
-Identities = tuple[str | None, str | None, str | None, str | None, str | None]
+type Identities = tuple[str | None, str | None, str | None, str | None, str | None]
 """The user, key, ip, endpoint and tier of a request."""
-Own = tuple[OwnLimit, ...]
+type Own = tuple[OwnLimit, ...]
 WithoutPolicies = Literal["open", "closed"]
 _IDENTITIES: Final = ("user", "key", "ip", "endpoint", "tier")
 

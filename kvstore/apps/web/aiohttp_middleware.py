@@ -1,7 +1,5 @@
 """Rate-limiting middleware for aiohttp."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
@@ -14,7 +12,7 @@ from kvstore.apps.web.middleware import Requests, refusal
 from kvstore.apps.web.request_limiter import CostOf, LocalLimit, NameOf, Origin, RequestLimiter, awaited
 from kvstore.rules.patterns import canonical
 
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+type Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 _FIELDS: Final = web.RequestKey("kvstore.limit_fields", dict[str, str])
 

@@ -6,6 +6,7 @@ that now has its first hash token.
 """
 
 import logging
+from itertools import batched
 from typing import Final, NamedTuple
 
 from kvstore.base.runtime.promises import Promise, gather, spawn
@@ -18,10 +19,11 @@ from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
 from kvstore.store.majority_loss.ops import EndRecovery, Settle
 from kvstore.store.majority_loss.queries import Txns, Written
-from kvstore.store.ops import BaseOp, R
-from kvstore.store.queries import A, Query
+from kvstore.store.ops import BaseOp
+from kvstore.store.queries import Query
 from kvstore.store.restore.apply import SETTLING
 from kvstore.store.restore.queries import FindRestore
+from kvstore.store.results import Ok
 from kvstore.store.txn.apply import COMMITTED
 from kvstore.store.txn.ops import Ask, Decide, TxnResult
 from kvstore.types import ShardId
@@ -70,9 +72,9 @@ class ClosedShards:
         ]
         await gather(
             [
-                spawn(self._write(shard, Settle(closed[shard], list(ops[first : first + OPS_MAX]))))
+                spawn(self._write(shard, Settle(closed[shard], list(some))))
                 for shard, ops in decisions.items()
-                for first in range(0, len(ops), OPS_MAX)
+                for some in batched(ops, OPS_MAX, strict=False)
             ]
         )
         for torn, keys in rows:
@@ -137,11 +139,11 @@ class ClosedShards:
         ]
         return sorted({key for answer in await gather(reads) for key in answer.value})
 
-    def _read(self, shard: ShardId, query: Query[A]) -> Promise[ReadAnswer[A]]:
+    def _read[A](self, shard: ShardId, query: Query[A]) -> Promise[ReadAnswer[A]]:
         is_direct = shard in self._survey.childless
         return self._router.read(shard, query, "linearizable", self._deadline, is_direct=is_direct)
 
-    async def _write(self, shard: ShardId, op: BaseOp[R]) -> R:
+    async def _write[R: Ok](self, shard: ShardId, op: BaseOp[R]) -> R:
         command, is_direct = commands.encode(None, (op,)), shard in self._survey.childless
         answer = await self._router.write(shard, command, True, self._deadline, is_direct=is_direct)
         if answer.result.is_sealed:

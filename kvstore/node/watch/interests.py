@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from kvstore.node.watch.events import Events
-from kvstore.placement import ShardMap, hash_tag
+from kvstore.placement import ShardMap
 from kvstore.store.kv.changes import ChangeOptions
 from kvstore.types import ShardId
 
@@ -19,7 +19,7 @@ FILTERED_MAX: Final = 64
 """The maximum number of keys and prefixes that are sent as a filter with a read of the change log. With more,
 the read is unfiltered."""
 
-Topic = tuple[bytes, bool]
+type Topic = tuple[bytes, bool]
 """A watched key or prefix, and whether it is a prefix."""
 
 
@@ -39,9 +39,7 @@ class Interest(msgspec.Struct, frozen=True):
             return [shard_map.shard_of(self.key)]
         if self.keys is not None and not self.is_wide:
             return sorted(_regrouped(self.keys, shard_map), key=shard_map.start_of)
-        if hash_tag(self.prefix) != self.prefix:
-            return [shard_map.shard_of(self.prefix)]
-        return shard_map.shards
+        return shard_map.shards_of_prefix(self.prefix)
 
     def regrouped(self, shard_map: ShardMap) -> Interest:
         """Return this interest with its `keys` grouped by the shards of a newer map."""

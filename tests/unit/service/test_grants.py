@@ -53,7 +53,7 @@ LIMITS = Limits()
 SHARD, N2 = ShardId(0), NodeId("n2")
 TERMS = Terms(ttl_ms=5_000, wait_ms=0, value=b"")
 
-Call = Callable[[Service, Any], Any]
+type Call = Callable[[Service, Any], Any]
 
 
 class Case(NamedTuple):
@@ -142,7 +142,16 @@ async def subscribe(service: Service, context: Any) -> Any:
         return redis_error(error.reply.text) or error
 
 
-PARTS = {"Backend", "Guard", "BulkPuts", "LeaseGrants", "QueueReads", "NativeSender", "NativeScans"}
+PARTS = {
+    "Backend",
+    "Guard",
+    "BulkPuts",
+    "LeaseGrants",
+    "QueueReads",
+    "NativeSender",
+    "NativeReads",
+    "NativeScans",
+}
 """Classes that take a context, and that only operations call."""
 OF_EXTENSIONS = {"Documents", "Caches", "Experiments", "RateLimits"}
 """`tests/unit/extensions/test_grants.py` has a case for each of their operations."""
