@@ -249,7 +249,8 @@ class Bank(Workload):
 @contextmanager
 def _recording(caller: Caller, kind: str, argument: dict[str, Any]) -> Iterator[Items]:
     """Record a call of the Python client, which fills in the items."""
-    operation, items = caller.begin(kind, "", argument), Items()
+    items: Items = {}
+    operation = caller.begin(kind, "", argument)
     try:
         yield items
     except KvError as error:
@@ -261,7 +262,8 @@ def _recording(caller: Caller, kind: str, argument: dict[str, Any]) -> Iterator[
 @contextmanager
 def _viewing(caller: Caller) -> Iterator[Items]:
     """Record what one run of a function reads, however that run ends."""
-    operation, items = caller.begin("view", "", None), Items()
+    items: Items = {}
+    operation = caller.begin("view", "", None)
     try:
         yield items
     finally:
