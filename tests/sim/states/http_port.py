@@ -6,7 +6,7 @@ from urllib.parse import urlencode
 
 from tests.sim.costs.http_port import CONTEXT, DOCUMENTS, HOUR, operations  # noqa: F401 - for the test
 from tests.sim.states.calls import PortCaller, outcome_in
-from tests.sim.states.table import ADDS, CLAIMS, DOWN, FREES, LOCAL, MANAGES, OK, READS
+from tests.sim.states.table import ADDS, CLAIMS, DOWN, FREES, LOCAL, MANAGES, OK, READS, VIEWS
 from tests.support.api_node import ApiNode, Reply
 
 OUTCOMES = dict.fromkeys(("no-leader", "not-ready", "unavailable", "timeout", "outcome-unknown"), DOWN)
@@ -69,12 +69,14 @@ ROWS = {
         **each("user role", of_created),
         **each("usage lease_list caches users roles auth quotas"),
     },
+    VIEWS: {
+        "txn that reads": lambda h: h("txn", body={"then": h.ops("get")}),
+    },
     FREES: {
         "delete": lambda h: h("delete", h.key()),
         "touch": lambda h: h("touch", h.key(), body=HOUR),
         "range_delete": lambda h: h("range_delete", prefix=h.key(), confirm="*"),
         "batch that deletes": lambda h: h("batch", body={"ops": h.ops("delete")}),
-        "txn that reads": lambda h: h("txn", body={"then": h.ops("get")}),
         "txn that deletes": lambda h: h("txn", body={"then": h.ops("delete")}),
         "txn that deletes in one shard": lambda h: h("txn", body={"then": h.ops("delete")[:1]}),
         "lease_keepalive_many": lambda h: h("lease_keepalive_many", body={"leases": [h.lease()]}),

@@ -35,6 +35,7 @@ from tests.sim.states.table import (
     READS,
     RULE,
     SAVES,
+    VIEWS,
     WORKS,
 )
 from tests.support import gateway
@@ -307,14 +308,16 @@ ROWS = {
     READS.but("switched away", OK): {
         **methods("Client.leases", KV),
     },
+    VIEWS: {
+        "Transaction.get_all": lambda p: p.within("txn", "get_all", *"abcd"),
+        **methods("Client.get_all", KV, *"abcd"),
+    },
     FREES: {
         "Batch.delete": lambda p: p.within("batch", "delete", p.key()),
         "Transaction.delete": lambda p: p.within("txn", "delete", p.key()),
-        "Transaction.get_all": lambda p: p.within("txn", "get_all", *"abcd"),
         "Transaction.ack": lambda p: p.within("txn", "ack", p.job()),
         "Queue.take": lambda p: partial(p.queue().take, wait=0),
         **methods("Client.delete delete_range", KV, KEY),
-        **methods("Client.get_all", KV, *"abcd"),
         **methods("Client.touch", KV, KEY, HOUR),
         **methods("Client.keep_alive revoke", KV, lambda p: p.lease().id),
         **methods("Lease.keep_alive revoke", Program.lease),

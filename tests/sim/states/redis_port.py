@@ -22,8 +22,8 @@ from tests.sim.states.table import (
     OK,
     QUOTA,
     READS,
-    SCRIPTS,
     SHUT,
+    VIEWS,
     WAITS,
 )
 from tests.support.redis_calls import PortClient, packed
@@ -86,7 +86,7 @@ LINES = {
     """,
     LOCAL.but("standby", SHUT): "wait 0 0 | waitaof 0 0 0",
     LOCAL.but("switched away", DOWN): "ping | echo a | unsubscribe | punsubscribe | sunsubscribe",
-    SCRIPTS: f"""
+    VIEWS: f"""
         eval_ro {SCRIPT} 0 | evalsha_ro {SHA} 0 | evalsha {SHA} 0 < script load {SCRIPT}
     """,
     READS.but("no majority", WAITS): "xread block 1 streams X 0",

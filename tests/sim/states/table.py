@@ -32,9 +32,11 @@ class Kind(NamedTuple):
 KINDS = [
     LOCAL := Kind("stale reads, flags, live values and other local copies", (OK, OK, OK, OK, OK, OK, OK)),
     READS := Kind("reads, new watches, and caches in memory", (DOWN, OK, OK, OK, OK, OK, DOWN)),
-    SCRIPTS := Kind("known Redis scripts that only read", (DOWN, OK, OK, OK, SHUT, SHUT, SHUT)),
+    VIEWS := Kind(
+        "`get_all`; transactions and known Redis scripts that only read", (DOWN, OK, OK, OK, SHUT, SHUT, SHUT)
+    ),
     FREES := Kind(
-        "deletes, renewals, TTLs, takes, acknowledgements; transactions that add nothing, like `get_all`",
+        "deletes, renewals, TTLs, takes, acknowledgements; transactions that write, but add nothing",
         (DOWN, OK, OK, BUSY, SHUT, SHUT, SHUT),
     ),
     ADDS := Kind("writes that add keys, bytes or items", (DOWN, FULL, QUOTA, BUSY, SHUT, SHUT, SHUT)),
