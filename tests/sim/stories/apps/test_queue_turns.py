@@ -120,10 +120,13 @@ def test_a_cancel_waits_for_a_prepared_acknowledgement():
 
 
 def test_a_delay_goes_on_after_a_restart():
-    mail = Mail()
-    mail.fill("a", delay=60)
-    mail.run(45.0)
-    mail.kill(N1)
-    mail.restart(N1)
-    mail.run(3.0)
-    assert 12_000 <= mail.listed("delayed")[0]["due_in_ms"] <= 25_000
+    """By the wall clock, or by the saved shard clock if the date has been set back."""
+    for set_back_s in (0.0, 86_400.0):
+        mail = Mail()
+        mail.fill("a", delay=60)
+        mail.run(45.0)
+        mail.kill(N1)
+        mail.cluster.machines[N1].wall_offset_s -= set_back_s
+        mail.restart(N1)
+        mail.run(3.0)
+        assert 12_000 <= mail.listed("delayed")[0]["due_in_ms"] <= 25_000
