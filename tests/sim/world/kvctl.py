@@ -34,7 +34,6 @@ from tests.sim.world import threads
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.threads import Event, Future, Program, this_program
 from tests.sim.world.world import EPOCH_S, World
-from tests.support.virtual_client import claims_timed_by
 
 PACKAGES = ("kvstore.backup", "kvstore.cli.backup")
 type Link = Callable[[Send], Reply | Failure]
@@ -163,6 +162,9 @@ def virtual_kvctl(world: World) -> Iterator[None]:
 @contextmanager
 def virtual_clients(world: World) -> Iterator[None]:
     """Lets a `Client` hold locks, leases and jobs, in a `Program` that has a `link`."""
+    # Imported late, because it loads the real sockets' modules, which the ordinary runs must not use.
+    from tests.support.virtual_client import claims_timed_by
+
     with (
         _virtual(world, driver, base_driver, coordination, job, supervisor),
         claims_timed_by(lambda: world.now),
