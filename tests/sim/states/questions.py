@@ -52,7 +52,8 @@ FIELDS_LEFT_OUT = {
     "then value wait ack take user policy wanted checks every": "rows have them",
     "value_b64 id limits name subject": "they stand in for a field that a row has, or that the node draws",
     "cron timezone": "they stand in for `every`",
-    "shards format skip ahead since after at pins": "clients fill them in from earlier answers",
+    "shards format skip ahead since after at pins as_of": "clients fill them in from earlier answers",
+    "turn": "its answer depends on rivals; `test_turns.py` takes turns through every node",
     "user_put quota_put limit_policy_put cache_put experiment_put": "the body is stored as one record",
     "cluster_set node_add": "they change the cluster's shape",
 }
