@@ -26,6 +26,8 @@ Query = NewType("Query", dict[str, bytes])
 
 TIMEOUT_MS_MAX = 600_000
 """The longest timeout that a caller may ask for, because a request in progress occupies a connection."""
+TURN_S = 1.0
+"""The longest that a transaction keeps its turn at a key."""
 TURN_KEYS_MAX = 16
 """The busy keys at which one transaction waits for its turn."""
 INT64_MAX = 2**63 - 1

@@ -10,10 +10,11 @@ from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from kvstore.base.encoding.api import TURN_S
 from kvstore.base.runtime.promises import Promise, ends_within
 from kvstore.base.runtime.protocols import Runtime, Timer
 
-LAPSE_S: Final = 1.0
+LAPSE_S: Final = TURN_S
 """A turn ends this long after it began, and a place in line this long after its last request."""
 PLACES_MAX: Final = 10_000
 """Further transactions run without a turn."""

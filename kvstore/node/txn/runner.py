@@ -34,11 +34,11 @@ class TxnRunner:
         deadline: float,
         *,
         is_doubtful: bool,
-        has_turn: bool,
+        is_in_turn: bool,
         on_wait: Callable[[bytes], None],
     ) -> CommittedTxn:
-        """Like `Transactions.run`. With `has_turn` the caller has waited in line already. Otherwise `on_wait`
-        gets the key at which the transaction had to wait, if any."""
+        """Like `Transactions.run`. With `is_in_turn` the caller has waited in line already. Otherwise
+        `on_wait` gets the key at which the transaction had to wait, if any."""
         # A read with an identity must get its first answer again, which only the log keeps.
         if plan.is_pure and identity is None and (read := await self._unlogged.read(plan, deadline)):
             return read
@@ -48,7 +48,7 @@ class TxnRunner:
             return lost
         try:
             # A shard's log orders its own transactions, and applies many of them at once.
-            if len(plan.parts) > 1 and not (has_turn or plan.is_exempt):
+            if len(plan.parts) > 1 and not (is_in_turn or plan.is_exempt):
                 # If its turn is late it goes on, since only a shard knows of earlier tries.
                 _, behind = await self._lines.wait(plan, plan.written_keys, (deadline - self._now()) / 2)
                 if behind is not None:

@@ -155,9 +155,14 @@ class UnloggedTxns:
         # The loss of a job is reported even if the compares fail.
         if not self._is_allowed or plan.counts[False] or plan.acknowledges:
             return {}
-        # An absent key may be absent again, also for an earlier try that is still on its way.
+        # For an earlier try that is still on its way, an absent key may be absent again, and a queue's key
+        # may have changed after its vote.
         wanted = {
-            shard: [(key, revision) for key, revision in _wanted_revisions(part) if revision]
+            shard: [
+                (key, revision)
+                for key, revision in _wanted_revisions(part)
+                if revision and not is_queue_key(key)
+            ]
             for shard, part in plan.parts.items()
         }
         return {shard: Overtaken(each, identity) for shard, each in wanted.items() if each}
@@ -179,7 +184,12 @@ class UnloggedTxns:
         return failed, clocks
 
     def _refuted(self, plan: TxnPlan, failed: list[bytes], clocks: Revisions) -> CommittedTxn | None:
-        return CommittedTxn(False, [], self._passed(plan), clocks, failed=failed) if failed else None
+        if not failed:
+            return None
+        known = {
+            shard: each for shard, each in self._passed(plan).items() if each or self._router.local(shard)
+        }
+        return CommittedTxn(False, [], known, clocks, failed=failed)
 
 
 class _Spoiled:

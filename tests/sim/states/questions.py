@@ -53,6 +53,7 @@ FIELDS_LEFT_OUT = {
     "value_b64 id limits name subject": "they stand in for a field that a row has, or that the node draws",
     "cron timezone": "they stand in for `every`",
     "shards format skip ahead since after at pins as_of": "clients fill them in from earlier answers",
+    "read_count": "it only adds to the size of a transaction",
     "turn": "its answer depends on rivals; `test_turns.py` takes turns through every node",
     "user_put quota_put limit_policy_put cache_put experiment_put": "the body is stored as one record",
     "cluster_set node_add": "they change the cluster's shape",

@@ -9,9 +9,10 @@ from contextlib import suppress
 import msgpack
 import pytest
 
+from kvstore.base.config import Limits
 from kvstore.client import AsyncClient, Client, Conflict, OutOfRange, TooLarge, op
 from tests.support.either_client import cluster, kv  # noqa: F401
-from tests.support.live_cluster import Answer
+from tests.support.live_cluster import Answer, LiveCluster
 
 
 @pytest.fixture
@@ -172,6 +173,13 @@ def test_the_compares_of_many_reads_grow_with_their_number(kv, cluster, exist):
     assert sum(len(body["if"]) for body in bodies(cluster)) < len(keys)
 
 
+def test_reads_without_compares_have_the_same_limit():
+    with LiveCluster(limits=Limits(txn_ops_max=8)) as cluster, Client(*cluster.endpoints, timeout=600) as kv:
+        assert kv.transact(lambda t: [t.get(f"{{a}}{number}") for number in range(8)]) == [None] * 8
+        with pytest.raises(TooLarge, match="txn_ops_max"):
+            kv.transact(lambda t: [t.get(f"{{a}}{number}") for number in range(9)])
+
+
 def old_answer(seen):
     """Release 0.10 gives no TTL in the results of a transaction."""
     if seen.target != "/v1/txn":
@@ -227,6 +235,18 @@ async def test_reads_that_begin_together_share_one_request(pair, cluster):
         items = await kv.transact(lambda t: asyncio.gather(*map(t.get, pair)))
     assert [item.key for item in items] == [*pair]
     assert (len(bodies(cluster)), cluster.requests("GET")) == (1, [])
+
+
+async def test_a_read_may_overlap_the_commit(pair, cluster):
+    async def body(t):
+        await t.get(pair[0])
+        late = asyncio.ensure_future(t.get(pair[1]))
+        await asyncio.sleep(0)
+        t.put(pair[0], "1")
+        return late
+
+    async with AsyncClient(*cluster.endpoints, timeout=600) as kv:
+        assert (await (await kv.transact(body))).text == "0"
 
 
 async def test_a_refused_key_fails_only_its_own_read(pair, cluster):

@@ -8,8 +8,10 @@ from functools import partial
 import msgpack
 import pytest
 
+from kvstore.base.encoding.api import TURN_S
 from kvstore.client import Client, op
-from kvstore.client.turn import BUSY_S, PATIENCE, Turn
+from kvstore.client import turn as turn_module
+from kvstore.client.turn import BUSY_S, HASTY_RUNS_MAX, PATIENCE, READER_TRIES, Turn
 from kvstore.placement import turn_key
 from tests.support.either_client import cluster, kv  # noqa: F401
 from tests.support.live_cluster import LiveCluster
@@ -22,7 +24,7 @@ def function():
 
 def lose(attached, body=function, written=(b"a",)):
     turn = Turn(attached, body, "id", 0.0, 4.0)
-    turn.on_loss([b"a"], written)
+    turn.on_loss([b"a"], written, 0.1)
     return turn
 
 
@@ -34,23 +36,40 @@ def test_a_loss_by_a_written_key_leads_to_a_turn_and_no_pause():
     turn = lose({})
     assert turn.replaces_pause
     assert turn.is_due([b"other"], 1.0)
-    assert turn.asking(1.0) == {"id": "id", "keys": [b"a"], "wait_ms": (4.0 * PATIENCE - 1.0) * 1000}
+    assert turn.asking(1.0) == {"id": "id.0", "keys": [b"a"], "wait_ms": (4.0 * PATIENCE - 1.0) * 1000}
 
 
-def test_a_key_that_is_only_read_needs_two_losses():
-    turn = lose({}, written=())
-    assert (turn.replaces_pause, turn.is_due([b"a"], 0.0)) == (True, False)
-    turn.on_loss([b"a"], ())
+@pytest.mark.parametrize(("spent_s", "is_due"), [(0.09 * READER_TRIES, False), (0.11 * READER_TRIES, True)])
+def test_a_reader_takes_a_turn_only_after_many_lengths_of_its_run(spent_s, is_due):
+    turn = Turn({}, function, "id", 0.0, 4.0)
+    turn.run_began_at = spent_s - 0.1
+    turn.on_loss([b"a"], (), spent_s)
+    assert turn.is_due([b"a"], spent_s) == is_due
+
+
+def test_a_function_that_outlasts_a_turn_takes_none():
+    lose(attached := {}).finish([b"a"], 0.0)
+    turn = Turn(attached, function, "id", 0.0, 4.0)
     assert turn.is_due([b"a"], 0.0)
+    turn.on_loss([b"a"], [b"a"], TURN_S)
+    assert (turn.replaces_pause, turn.is_due([b"a"], TURN_S)) == (False, False)
+
+
+def test_losses_that_the_turn_does_not_prevent_lead_to_pauses():
+    turn, hurries = lose({}), []
+    for _ in range(HASTY_RUNS_MAX + 1):
+        turn.on_loss([b"a"], [b"a"], 0.1)
+        hurries.append(turn.replaces_pause)
+    assert hurries == [True] * HASTY_RUNS_MAX + [False]
 
 
 def test_without_turns_the_runs_pause():
     unnamed = Turn({}, function, "id", 0.0, 4.0)
-    unnamed.on_loss([], [b"a"])
+    unnamed.on_loss([], [b"a"], 0.1)
     assert (unnamed.replaces_pause, unnamed.is_due([b"a"], 0.0)) == (False, False)
     denied = lose({})
     denied.on_answer(is_held=False, has_waited=False, now=0.0)
-    denied.on_loss([b"a"], [b"a"])
+    denied.on_loss([b"a"], [b"a"], 0.1)
     assert not denied.replaces_pause
 
 
@@ -85,8 +104,9 @@ def turns_in(cluster):
 
 
 @pytest.mark.parametrize("ending", ["commit", "return", "raise"])
-def test_every_end_of_the_call_gives_the_turn_back(kv, cluster, ending):
+def test_every_end_of_the_call_gives_the_turn_back(kv, cluster, ending, monkeypatch):
     runs = []
+    monkeypatch.setattr(turn_module, "TURN_S", 600.0)  # No run is slow, whatever the machine.
 
     def body(t):
         runs.append(t.get("a"))

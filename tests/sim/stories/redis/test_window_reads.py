@@ -8,6 +8,7 @@ import pytest
 from kvstore import levels
 from kvstore.node.features import SUPPORTED
 from kvstore.ports.redis.service.wire import NATIVE_DB
+from kvstore.service.keys.txn import Txns
 from kvstore.store.txn import apply, queries
 from kvstore.wire import peer
 from tests.sim.stages.bank import JSON, put
@@ -54,6 +55,24 @@ def test_a_read_keeps_its_place_in_a_pipeline_and_answers_repeated_keys():
         *(OK, array(bulk("a"), NIL, bulk("a")), b":2\r\n"),
         *(OK, b":1\r\n", array(NIL, bulk("b"), NIL), b":1\r\n"),
     ]
+
+
+@pytest.mark.parametrize(("name", "reply"), [("MGET", array(bulk("a"), NIL)), ("EXISTS", b":1\r\n")])
+def test_a_run_of_reads_in_a_pipeline_is_one_transaction(name, reply):
+    script, one, other = started()
+    script.put(N1, one, "a")
+    with patch.object(Txns, "run", autospec=True, side_effect=Txns.run) as run:
+        replies = script.replies(script.begin(N2, *[f"{name} {one} {other}"] * 20, database=NATIVE_DB))
+    assert (replies, run.call_count) == ([reply] * 20, 1)
+
+
+def test_reads_that_are_too_large_together_are_answered_alone():
+    script, one, other = started()
+    for key in (one, f"{{{one}}}2"):
+        script.put(N1, key, "v" * 100)
+    with patch.object(apply, "READ_BYTES_MAX", 200), patch.object(queries, "READ_BYTES_MAX", 200):
+        sent = script.begin(N2, f"MGET {one} {other}", f"MGET {{{one}}}2 {other}", database=NATIVE_DB)
+        assert script.replies(sent) == [array(bulk("v" * 100), NIL)] * 2
 
 
 def test_only_keys_of_several_hash_tags_have_the_limits_of_a_transaction():

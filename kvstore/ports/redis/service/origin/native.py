@@ -50,8 +50,9 @@ class _Plan(msgspec.Struct):
     refusal: bytes | None = None
 
     @property
-    def reads_several_tags(self) -> bool:
-        return self.by_key in (b"get", b"exists")
+    def reads_together(self) -> bytes | None:
+        """`by_key`, if the command reads keys of several hash tags."""
+        return self.by_key if self.by_key in (b"get", b"exists") else None
 
 
 class NativeSender:
@@ -94,14 +95,13 @@ class NativeSender:
                     break
                 return [await self._scan(context, command, pipeline.protocol)]
             plan = self._plan(context, command)
-            if plan.reads_several_tags:
-                if plans:
-                    break
-                return [await self._read_together(context, pipeline, plan)]
             key_count += sum(len(part.keys) or 1 for part in plan.parts)
-            if plans and key_count > self._parts_max:
+            keys_max = self._backend.limits.txn_ops_max if plan.reads_together else self._parts_max
+            if plans and (key_count > keys_max or plan.reads_together != plans[0].reads_together):
                 break
             plans.append(plan)
+        if plans and plans[0].reads_together:
+            return await self._read_together(context, pipeline, plans)
         await self._run_in_rounds(context, pipeline, [part for plan in plans for part in plan.parts])
         return [_joined(plan, self._backend.config.redis.reply_bytes_max) for plan in plans]
 
@@ -120,17 +120,22 @@ class NativeSender:
             if byte_count > bytes_max or any(part.reply.startswith(b"-") for part in some):
                 break
 
-    async def _read_together(self, context: Context, pipeline: Pipeline, plan: _Plan) -> bytes:
-        """Answers an MGET or EXISTS from one state of all its keys. A site that refuses transactions, such as
-        a standby, answers key by key."""
+    async def _read_together(self, context: Context, pipeline: Pipeline, plans: list[_Plan]) -> list[bytes]:
+        """Answers a run of MGETs, or of EXISTS, from one state of all their keys. If that fails, it answers
+        only the first. A site that refuses transactions, such as a standby, answers key by key."""
+        parts = [part for plan in plans for part in plan.parts]
+        bytes_max = self._backend.config.redis.reply_bytes_max
+        read = self._get_together if plans[0].by_key == b"get" else self._find_together
         try:
-            if plan.by_key == b"get":
-                await self._get_together(context, pipeline, plan.parts)
-            else:
-                await self._find_together(context, pipeline, plan.parts)
+            await read(context, pipeline, parts)
         except KvError as error:
-            return _refusal(error)
-        return _joined(plan, self._backend.config.redis.reply_bytes_max)
+            if len(plans) == 1 or not isinstance(error, TooLarge):
+                return [_refusal(error)]
+        else:
+            is_whole = all(part.reply and not part.reply.startswith(b"-") for part in parts)
+            if len(plans) == 1 or (is_whole and sum(len(part.reply) for part in parts) <= bytes_max):
+                return [_joined(plan, bytes_max) for plan in plans]
+        return await self._read_together(context, pipeline, plans[:1])
 
     async def _get_together(self, context: Context, pipeline: Pipeline, parts: list[_Part]) -> None:
         try:
