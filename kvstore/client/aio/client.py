@@ -161,7 +161,8 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
         its turn has come, so it should have no effects except through the transaction.
 
         Raises:
-            Conflict: every run until the timeout ended in a conflict.
+            Conflict: every run ended in a conflict, and there is no time for another.
+            NotApplied, OutcomeUnknown: as for any write.
         """
         return await txn.transact(self._driver, body, self._driver.limit(timeout))
 

@@ -3,12 +3,14 @@
 # ruff: noqa: F811 - the fixtures are imported
 
 import asyncio
+import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import msgpack
 import pytest
 
+from kvstore import levels
 from kvstore.base.config import Limits
 from kvstore.client import AsyncClient, Client, Conflict, OutOfRange, TooLarge, op
 from tests.support.either_client import cluster, kv  # noqa: F401
@@ -202,13 +204,57 @@ def test_every_read_gives_the_ttl_and_the_type(kv, other, cluster, after):
 
 
 def test_plain_gets_from_an_old_node_are_checked(kv, other, pair, cluster):
-    def between_the_gets(seen):
-        if seen.target.endswith(pair[1].decode()):
+    def before_the_gets(seen):
+        if seen.target == "/v1/batch":
+            cluster.before = None
             transfer(other, pair)
 
-    cluster.before, cluster.after = between_the_gets, old_answer
+    cluster.before, cluster.after = before_the_gets, old_answer
     with pytest.raises(Conflict):
         kv.txn().get_all(*pair)
+
+
+def at_level_9(headers):
+    def rewrite(seen):
+        if seen.target != "/v1/routes":
+            return None
+        routes = json.loads(seen.response.body) | {"feature_level": levels.OLDEST}
+        return Answer(200, routes, {"KV-Cluster": routes["cluster"]} | headers)
+
+    return rewrite
+
+
+def test_below_level_10_single_reads_are_checked_without_locks(kv, other, pair, cluster):
+    cluster.after = at_level_9({})
+    other.put("third", "0")
+    cluster.seen.clear()
+    t = kv.txn()
+    t.get(pair[0]), t.get("third")
+    assert not bodies(cluster)
+    transfer(other, pair)
+    with pytest.raises(Conflict):
+        t.get(pair[1])
+
+
+@pytest.mark.parametrize("case", ["standby", "absent"])
+def test_below_level_10_gets_do_not_vouch_for_a_standby_or_an_absent_key(kv, pair, cluster, case):
+    cluster.after = at_level_9({"KV-Standby": "1"} if case == "standby" else {})
+    cluster.seen.clear()
+    kv.transact(lambda t: (t.get(pair[0] if case == "standby" else "none"), t.get(pair[1])))
+    assert [len(body["if"]) for body in bodies(cluster)] == [1]
+
+
+def test_a_transaction_shows_the_ttl_and_type_of_its_own_writes(kv):
+    kv.put("count", "1", ttl=1000, content_type="text/csv")
+    with kv.txn() as t:
+        t.put("new", "1", ttl=1000, content_type="text/csv")
+        t.incr("count")
+        items = t.get_all("new", "count")
+    shown = [
+        (item.value, round(item.ttl_s, -3), item.content_type)
+        for item in (*items, *kv.get_all("new", "count"))
+    ]
+    assert shown == [(b"1", 1000, "text/csv"), (b"2", 1000, "text/csv")] * 2
 
 
 def test_values_beyond_the_bound_of_one_request_are_read_apart(kv, cluster):

@@ -9,8 +9,9 @@ import msgpack
 import pytest
 
 from kvstore.base.encoding.api import TURN_S
-from kvstore.client import Client, op
+from kvstore.client import Client, Conflict, op
 from kvstore.client import turn as turn_module
+from kvstore.client.transactions import Runs
 from kvstore.client.turn import BUSY_S, HASTY_RUNS_MAX, PATIENCE, READER_TRIES, Turn
 from kvstore.placement import turn_key
 from tests.support.either_client import cluster, kv  # noqa: F401
@@ -71,6 +72,13 @@ def test_without_turns_the_runs_pause():
     denied.on_answer(is_held=False, has_waited=False, now=0.0)
     denied.on_loss([b"a"], [b"a"], 0.1)
     assert not denied.replaces_pause
+
+
+def test_a_call_that_has_waited_in_vain_runs_only_once_more():
+    runs = Runs(4.0, turn := lose({}))
+    turn.on_answer(is_held=False, has_waited=True, now=3.0)
+    with pytest.raises(Conflict):
+        runs.pause_s(Conflict("lost"), 3.01, 0.0)
 
 
 def test_a_key_stays_busy_for_the_function_that_has_written_it():
