@@ -85,11 +85,10 @@ class CallerProcesses(NamedTuple):
 def caller_processes(
     system: System, address: str, workload: Workload, count: int
 ) -> Iterator[CallerProcesses]:
-    # With -m, the working directory comes first in the module search path.
-    command = [sys.executable, "-m", "tests.bench.contention_callers"]
+    command = [sys.executable, "-P", str(PROJECT / "tests/bench/contention_callers.py")]
     command += [system.api, address, msgspec.json.encode(workload).decode()]
-    environment, pipe = os.environ | {"PYTHONPATH": str(PROJECT)}, subprocess.PIPE
-    start = partial(subprocess.Popen, command, cwd=system.source, env=environment, stdin=pipe, stdout=pipe)
+    environment, pipe = os.environ | {"PYTHONPATH": str(system.source)}, subprocess.PIPE
+    start = partial(subprocess.Popen, command, env=environment, stdin=pipe, stdout=pipe)
     with ExitStack() as stack:
         yield CallerProcesses([stack.enter_context(start()) for _ in range(count)])
 
