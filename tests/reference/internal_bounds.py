@@ -72,7 +72,7 @@ client.transport.routes: CLOCK_AGE_S_MAX
 client.transport.session: BACKGROUND_S_MAX
 client.transport.sharing: END_S_MAX
 client.transactions: RERUN_S_MIN RERUN_S_MAX
-client.turn: BUSY_MAX
+client.turn: BUSY_MAX HASTY_RUNS_MAX
 client.watching: OPEN_S_MAX SILENCE_S_MAX SOUND_S_MIN
 service.diagnosis.checks: CLOCK_S_MAX FREE_BYTES_MIN SYNC_S_MAX LAG_ENTRIES_MAX LOOP_LAG_S_MAX FILES_SHARE_MAX
 service.diagnosis.checks: APPLY_DELAY_S_MAX
