@@ -116,6 +116,7 @@ def test_no_family_is_left_without_a_source(script: Script, monkeypatch: pytest.
     report = {"cluster_id": json.loads(script.ask(N1, "GET", "/v1/cluster").body)["id"], "lag_ms": 5}
     script.ask(N1, "PUT", "/v1/followers/archive", json.dumps(report).encode())
     script.ask(N1, "POST", "/v1/queues/mail/items", b"job")
+    script.ask(N1, "POST", "/v1/txn", b'{"if": [{"key": "none", "revision": {"eq": 1}}]}')
     script.ask(N1, "PUT", "/v1/quotas/small", b'{"prefix": "small/", "max_bytes": 1}')
     script.run(2.0)
     assert script.put(N1, "small/a", "too much").status == 507
