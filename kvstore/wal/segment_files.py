@@ -145,6 +145,10 @@ class SegmentFiles:
         else:
             self._files.remove(path)
 
+    @property
+    def has_spare(self) -> bool:
+        return self._spare is not None
+
     def drop_spare(self) -> None:
         if self._spare is not None:
             self._files.remove(join(self._directory, self._spare))

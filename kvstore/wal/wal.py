@@ -138,6 +138,10 @@ class Wal:
     def has_reserve(self) -> bool:
         return self._segments.has_reserve
 
+    @property
+    def has_spare(self) -> bool:
+        return self._segments.has_spare
+
     def append(self, records: Sequence[Record]) -> None:
         """Make the records durable as one batch: after a crash all of them are there, or none.
 

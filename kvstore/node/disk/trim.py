@@ -121,7 +121,8 @@ class Trim:
     def _release(self) -> None:
         host = self._host
         self._trim_read_cache()
-        host.log.run(self._wal.drop_spare, self._done)
+        if self._wal.has_spare:  # Writes wait behind every job in the log's thread.
+            host.log.run(self._wal.drop_spare, self._done)
         host.runtime.in_thread(self.release_memory, self._done, thread="files")
 
     def _done(self, _result: Any, error: BaseException | None) -> None:
