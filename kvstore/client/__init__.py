@@ -27,6 +27,7 @@ The modules:
     typed, live, following   values as objects, and copies that a background watch keeps up to date
     steps                    methods of several calls, written once for a class and its asyncio twin
     namespace, environment   views of a client with a prefix, and `from_env`
+    guard                    refuses the client's own calls inside `transact` and `Typed.update`
     telemetry                debug logs and OpenTelemetry spans
     queues                   the requests of work queues; `queue_puts` and `queue_takes` have their plans
     routes, session          the client's state: leaders, clocks, failed nodes, identities of writes

@@ -12,6 +12,7 @@ from weakref import WeakSet
 from kvstore.base import forks
 from kvstore.base.interruptions import Latch, SafeLock, start
 from kvstore.client.base.client import Commands
+from kvstore.client.guard import unguarded
 from kvstore.errors import Denied, KvError, Unauthenticated
 
 if TYPE_CHECKING:
@@ -184,7 +185,8 @@ class AsyncBackgroundWatch(_BaseWatch):
         loop = asyncio.get_running_loop()
         if self._task is None or self._task.get_loop() is not loop:
             self._kv._root._driver.check_loop()
-            self._task = loop.create_task(self._run(self._process), name="kvstore-following")
+            with unguarded():
+                self._task = loop.create_task(self._run(self._process), name="kvstore-following")
 
     def check(self) -> None:
         """Raise RuntimeError if the watch's event loop has ended, so that the copy gets no more updates.

@@ -12,6 +12,7 @@ from kvstore.base.interruptions import Latch
 from kvstore.client import arguments
 from kvstore.client.changes import Change, Delete, Expire, Put, Resynced
 from kvstore.client.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
+from kvstore.client.guard import unguarded
 from kvstore.client.typed_json import InvalidValue, JsonCodec
 from kvstore.errors import KeyNotFound, KvError, Unavailable
 
@@ -157,7 +158,8 @@ class Live[T](BaseLive[T]):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._copy.begin(self._kv.get(self._key))
+        with unguarded():
+            self._copy.begin(self._kv.get(self._key))
         self._watch = BackgroundWatch(self._kv, self._copy.callbacks(), key=self._key, snapshot=True)
         self._watch.start()
         self._set_lifetime(self._watch.start, self._watch.close)
@@ -190,7 +192,8 @@ class AsyncLive[T](BaseLive[T]):
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
-        item = None if self._watch else await self._kv.get(self._key)
+        with unguarded():
+            item = None if self._watch else await self._kv.get(self._key)
         if self._is_closed:
             raise Unavailable(f"the live value of the key {self._key!r} is closed")
         if self._watch is None:

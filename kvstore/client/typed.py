@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.base.forks import now_s
+from kvstore.client import guard
 from kvstore.client.live import AsyncLive, Live
 from kvstore.client.steps import Steps, run, run_async
 from kvstore.client.transport import codec
@@ -55,7 +56,9 @@ class BaseTyped[T]:
         self, key: str | bytes, change: Callable[[T], T], default: T | None, timeout: Duration | None
     ) -> Steps[T]:
         _check_plain(change, "change")
-        limit_s = self._kv._root._driver.limit(timeout)
+        driver = self._kv._root._driver
+        guard.check(driver, "typed.update")
+        limit_s = driver.limit(timeout)
         deadline = now_s() + limit_s
         while True:
             item = yield self._kv.get(key, timeout=limit_s)
@@ -70,7 +73,7 @@ class BaseTyped[T]:
             else:
                 raise KeyNotFound(f"there is no key {codec.key_bytes(key)!r} to update: give a default")
             rewrite = self.encode if item is None else self._codec.rewriter(item.value, old)
-            new = change(old)
+            new = guard.in_update(driver, change, old)
             if new is None:
                 raise InvalidValue(f"the function must return the new {self._codec.name}, and returned None")
             try:
@@ -123,7 +126,8 @@ class Typed[T](BaseTyped[T]):
     ) -> T:
         """Replace the value with `change(value)`, and return that. The key keeps its lease, the time that
         it had left to live, and the stored fields that the class does not have.
-        If another client writes the key meanwhile, `change` is called again.
+        If another client writes the key meanwhile, `change` is called again. So this client's writes raise
+        RuntimeError inside it.
 
         Args:
             default: the value to change if the key does not exist. Without it, that raises KeyNotFound.

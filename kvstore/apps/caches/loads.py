@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from kvstore.base import forks
 from kvstore.base.interruptions import Latch, SafeLock, is_from_signal
+from kvstore.client.guard import unguarded
 
 
 class Absent(Enum):
@@ -78,7 +79,8 @@ class Loads[K: Hashable, V](forks.PerProcess):
         try:
             while isinstance(found := self._join(key, own), _Load):
                 if found is own:
-                    return self._end(key, own, load(key))
+                    with unguarded():
+                        return self._end(key, own, load(key))
                 found.wait()
                 if (value := found.result()) is not ABSENT:
                     return value
@@ -92,7 +94,8 @@ class Loads[K: Hashable, V](forks.PerProcess):
         try:
             while isinstance(found := self._join(key, own), _Load):
                 if found is own:
-                    return self._end(key, own, await load(key))
+                    with unguarded():
+                        return self._end(key, own, await load(key))
                 await found.wait_async()
                 if (value := found.result()) is not ABSENT:
                     return value

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from kvstore.apps.caches.loads import Loads
 from kvstore.base.interruptions import Latch
+from kvstore.client.guard import unguarded
 from kvstore.client.steps import Runner, Steps
 
 if TYPE_CHECKING:
@@ -125,7 +126,8 @@ class StoreLoads(Loads[Hashable, _Answer]):
         for putting in self._outdate(keys):
             yield runner.wait(putting)  # bounded by the client's timeout
         try:
-            return (yield call())
+            with unguarded():
+                return (yield call())
         finally:
             self._outdate(keys)
 

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.base.interruptions import raise_if_from_signal
 from kvstore.client import arguments
+from kvstore.client.guard import unguarded
 from kvstore.errors import InvalidArgument
 from kvstore.rules.experiments.experiment import Variant
 
@@ -72,7 +73,8 @@ class Reporter:
         if self._is_once and not self._is_first(key):
             return
         try:
-            result = self.on_exposure(exposure)
+            with unguarded():
+                result = self.on_exposure(exposure)
         except Exception as error:  # noqa: BLE001 - the caller's code may raise anything
             raise_if_from_signal(error)
             self._on_failed(key, error)
@@ -100,7 +102,8 @@ class Reporter:
             self._reported.pop(key, None)
             log.warning("an exposure is lost: %d calls of on_exposure have not ended yet", EXPOSURES_MAX)
             return
-        running = asyncio.run_coroutine_threadsafe(call, loop)
+        with unguarded():
+            running = asyncio.run_coroutine_threadsafe(call, loop)
         self._running.add(running)
         running.add_done_callback(partial(self._on_ended, key))
 

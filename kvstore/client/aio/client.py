@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from inspect import markcoroutinefunction
 from typing import TYPE_CHECKING
 
+from kvstore.client import guard
 from kvstore.client.aio import coordination, txn
 from kvstore.client.aio.awaited import awaited
 from kvstore.client.aio.coalesce import Coalescer
@@ -129,6 +130,7 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
     async def _send(self, batch: Batch, timeout_s: float) -> None:
         if not batch.operations:
             return
+        self._check_batch(batch)
         deadline = asyncio.get_running_loop().time() + timeout_s
         await self._driver.drive(prepare(self._driver.core, timeout_s, event()))
         plans = send(self._driver.core, batch.operations, deadline, event())
@@ -152,13 +154,15 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
         If a key that was read has changed, the end of the block raises Conflict and nothing is written;
         `transact` retries instead. `timeout` covers the entire block.
         """
+        guard.check(self._driver, "kv.txn")
         return Transaction(self._driver, asyncio.get_running_loop().time() + self._driver.limit(timeout))
 
     async def transact[T](
         self, body: Callable[[Transaction], Awaitable[T]], *, timeout: Duration | None = None
     ) -> T:
         """Run `body` in a transaction and return its result. After a conflict, `body` is run again when
-        its turn has come, so it should have no effects except through the transaction.
+        its turn has come, so it should have no effects except through the transaction. Inside it, this
+        client's own writes and default reads raise RuntimeError.
 
         Raises:
             Conflict: every run ended in a conflict, and there is no time for another.

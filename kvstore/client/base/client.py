@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
-from kvstore.client import api_calls, arguments, op
+from kvstore.client import api_calls, arguments, guard, op
 from kvstore.client.base.driver import BaseDriver, OneReader
 from kvstore.client.item import Item
 from kvstore.client.transport import codec
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
     from kvstore.client.base.lock import BaseLock
     from kvstore.client.base.watch import BaseWatch
+    from kvstore.client.batch import Batch
     from kvstore.client.namespace import Namespace
     from kvstore.client.op import Operation
     from kvstore.client.queues import QueueInfo
@@ -64,6 +65,7 @@ class BaseScan:
         return api_calls.scan_page(self._keys, self._pages.cursor, self._pages.next_count)
 
 
+@guard.guarded("kv")
 class BaseClient[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]]:
     _driver_type: type[BaseDriver]
     _scan_type: type[Scan]
@@ -143,6 +145,12 @@ class BaseClient[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]]:
 
     def _call[T](self, call: Operation[T] | ApiCall[T], timeout: Duration | None, /) -> T:
         return self._driver.call(call.as_call(), timeout)
+
+    def _check_batch(self, batch: Batch) -> None:
+        if any(each.is_write for each in batch.operations):
+            guard.check(self._driver, "kv.batch")
+        elif any("revision" not in each.fields for each in batch.operations):
+            guard.check(self._driver, "kv.batch", is_write=False)
 
     def scan(
         self,
@@ -292,6 +300,7 @@ class BaseClient[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]]:
         raise NotImplementedError
 
 
+@guard.guarded("kv")
 class Commands[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]](BaseClient[Scan, Watch, Lock]):
     """The methods that wait for one result. Each must end by returning the result of a single driver call,
     which `AsyncClient` then awaits (see `base/__init__.py`)."""

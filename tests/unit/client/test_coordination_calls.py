@@ -498,7 +498,9 @@ def test_a_transaction_whose_block_fails_writes_nothing(kv: Client, cluster: Liv
     assert not cluster.requests(path="/v1/txn")
 
 
-def test_a_run_that_never_succeeds_ends_at_its_deadline(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_that_never_succeeds_ends_at_its_deadline(
+    kv: Client, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     now = 0.0
 
     def go_on(seconds: float) -> None:
@@ -507,7 +509,7 @@ def test_a_run_that_never_succeeds_ends_at_its_deadline(kv: Client, monkeypatch:
 
     def overtaken(t: object) -> None:
         t.get("a")  # type: ignore[attr-defined]
-        kv.incr("a")
+        cluster.ask("POST", "/v1/kv/a?op=incr")
         t.put("a", "0")  # type: ignore[attr-defined]
         go_on(10.0)
 

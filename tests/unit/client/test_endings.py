@@ -12,14 +12,14 @@ from tests.support.either_client import cluster, kv  # noqa: F401
 from tests.support.live_cluster import problem
 
 
-def test_a_commit_inside_transact_is_applied_once_and_its_conflict_is_retried(kv):
+def test_a_commit_inside_transact_is_applied_once_and_its_conflict_is_retried(kv, cluster):
     runs = []
 
     def pay(t):
         runs.append(t)
         t.put("account", str(int(t.get("account").value) - 30))
         if len(runs) == 1:
-            kv.put("account", "500")
+            cluster.ask("PUT", "/v1/kv/account", 500)
         t.commit()
         t.commit()
 

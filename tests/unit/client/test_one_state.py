@@ -95,15 +95,15 @@ def test_a_block_whose_read_has_met_a_conflict_ends_with_it(kv, other, pair, han
     assert other.get("seen") is None
 
 
-def test_an_interrupt_passes_a_void_run(other, pair):
+def test_an_interrupt_passes_a_void_run(cluster, other, pair):
     def interrupted(t):
         t.get(pair[0])
         transfer(other, pair)
         swallows(lambda: t.get(pair[1]))
         raise KeyboardInterrupt
 
-    with pytest.raises(KeyboardInterrupt):
-        other.transact(interrupted)
+    with pytest.raises(KeyboardInterrupt), Client(*cluster.endpoints, timeout=600) as kv:
+        kv.transact(interrupted)
     assert other.get(pair[1]).text == "1"
 
 

@@ -101,11 +101,7 @@ def test_a_retried_transaction_acknowledges_and_enqueues_once(kv, cluster):
         t.ack(job)
         runs.append(t)
         if len(runs) == 1:
-            shop.put("total", "100")
-            with pytest.raises(RuntimeError, match="t.enqueue"):
-                kv.queue("outside").put("")
-            with pytest.raises(RuntimeError, match="t.enqueue"):
-                kv.queue("outside").put_many([""])
+            cluster.ask("PUT", "/v1/kv/shop/total", 100)
 
     with shop.queue("in").take() as job:
         shop.transact(book)
