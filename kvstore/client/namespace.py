@@ -19,7 +19,7 @@ from kvstore.client.op import Operation, Pending
 from kvstore.client.transactions import Compare
 from kvstore.client.transport import codec
 from kvstore.errors import InvalidArgument
-from kvstore.reserved import RESERVED, prefix_end
+from kvstore.reserved import RESERVED
 
 if TYPE_CHECKING:
     from kvstore.client.base.client import BaseClient
@@ -64,7 +64,7 @@ class Namespace:
                 given[name] = self.key(value)
             elif name == "keys" and not isinstance(value, str | bytes):
                 given[name] = tuple(map(self.key, value))
-            elif name == "prefix":
+            elif name == "prefix" and not is_range:
                 given[name] = self._stored(arguments.octets(value, name))
             elif name == "name":
                 given[name] = self._name(value)
@@ -74,9 +74,17 @@ class Namespace:
                 given[name] = [self.operation(each) for each in value]
             elif name == "body":
                 given[name] = self._inside(value)
-        if is_range and given.get("prefix") is None:
-            start, end = (arguments.octets(given.get(each) or b"", each) for each in ("start", "end"))
-            given.update(start=self.prefix + start, end=self.prefix + end if end else prefix_end(self.prefix))
+        if is_range:
+            self._move_range(given)
+
+    def _move_range(self, given: dict[str, Any]) -> None:
+        """The prefix keeps the range within the namespace, whatever its bounds are."""
+        prefix = b"" if given.get("prefix") is None else arguments.octets(given["prefix"], "prefix")
+        given["prefix"], head = self._stored(prefix), _head_of(prefix)
+        for name in ("start", "end", "after"):
+            bound = b"" if given.get(name) is None else arguments.octets(given[name], name)
+            if bound and bound.startswith(head):  # Any other lies before or behind all keys of the range.
+                given[name] = head + self.prefix + bound[len(head) :]
 
     def _inside(self, body: Callable[[Any], Any]) -> Callable[[Any], Any]:
         def run(transaction: Any) -> Any:

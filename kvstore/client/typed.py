@@ -5,7 +5,7 @@
 from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import inspect
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.base.forks import now_s
@@ -25,7 +25,30 @@ if TYPE_CHECKING:
 JSON: Final = "application/json"
 
 
-class BaseTyped[T]:
+class _BaseRows[T]:
+    def __init__(self, scan: Any, value_of: Callable[[Item], T]) -> None:
+        self._scan, self._value_of = scan, value_of
+
+    def __bool__(self) -> bool:
+        return bool(self._scan)  # raises TypeError
+
+    def _row_of(self, item: Item) -> tuple[bytes, T]:
+        return item.key, self._value_of(item)
+
+
+class _Rows[T](_BaseRows[T], Iterator[tuple[bytes, T]]):
+    def __next__(self) -> tuple[bytes, T]:
+        return self._row_of(next(self._scan))
+
+
+class _AsyncRows[T](_BaseRows[T], AsyncIterator[tuple[bytes, T]]):
+    async def __anext__(self) -> tuple[bytes, T]:
+        return self._row_of(await anext(self._scan))
+
+
+class BaseTyped[T, Rows]:
+    _rows_type: Callable[..., Rows]
+
     def __init__(self, kv: Any, kind: type[T]) -> None:
         self._kv = kv
         self._codec: JsonCodec[T] = codec_of(kind)
@@ -37,6 +60,24 @@ class BaseTyped[T]:
     def decode(self, stored: bytes) -> T:
         """Return the object in the `value` of an item or a change. Raises InvalidValue."""
         return self._codec.decode(stored)
+
+    def scan(
+        self,
+        *,
+        prefix: str | bytes | None = None,
+        start: str | bytes | None = None,
+        end: str | bytes | None = None,
+        after: str | bytes | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        timeout: Duration | None = None,
+    ) -> Rows:
+        """Return an iterator of pairs of key and value, with the options of `Client.scan`. It raises
+        InvalidValue at a value that does not fit, and can go on behind it."""
+        scan = self._kv.scan(
+            prefix=prefix, start=start, end=end, after=after, limit=limit, reverse=reverse, timeout=timeout
+        )
+        return self._rows_type(scan, self._value_of)
 
     def _value_of(self, item: Item) -> T:
         try:
@@ -94,8 +135,10 @@ class BaseTyped[T]:
         return self._kv, codec.key_bytes(key), self._codec, default, on_change
 
 
-class Typed[T](BaseTyped[T]):
+class Typed[T](BaseTyped[T, Iterator[tuple[bytes, T]]]):
     """Reads and writes keys as objects of one type. `Client.typed` returns it."""
+
+    _rows_type = _Rows
 
     def get(self, key: str | bytes, *, timeout: Duration | None = None) -> T | None:
         """Read a key. Returns None if it does not exist, and raises InvalidValue if it does not fit."""
@@ -155,8 +198,10 @@ class Typed[T](BaseTyped[T]):
         return Live(*self._live_arguments(key, default, on_change))
 
 
-class AsyncTyped[T](BaseTyped[T]):
+class AsyncTyped[T](BaseTyped[T, AsyncIterator[tuple[bytes, T]]]):
     """`Typed` for an `AsyncClient`."""
+
+    _rows_type = _AsyncRows
 
     async def get(self, key: str | bytes, *, timeout: Duration | None = None) -> T | None:
         """Read a key, as `Typed.get` does."""

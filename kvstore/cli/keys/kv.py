@@ -13,6 +13,7 @@ from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.failures import READ_BACK, Failure, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.client.item import Item
+from kvstore.reserved import bounds_after
 
 _consistency_option = click.option(
     "--consistency",
@@ -193,8 +194,11 @@ def _report(settings: Settings, fields: dict[str, Any], prev: Item | None, *, ha
 
 @click.command(cls=Command)
 @click.argument("prefix", default="")
-@click.option("--start", metavar="KEY", help="First key, instead of a prefix.")
+@click.option("--start", metavar="KEY", help="First key.")
 @click.option("--end", metavar="KEY", help="Stop before this key.")
+@click.option(
+    "--after", metavar="KEY", help="Go on behind this key, the last of a page, in either direction."
+)
 @click.option("-n", "--limit", type=click.IntRange(1), metavar="N", help="At most N keys.")
 @click.option("-k", "--keys-only", is_flag=True, help="Omit the values.")
 @click.option("-r", "--reverse", is_flag=True, help="From the last key to the first.")
@@ -205,6 +209,7 @@ def ls(
     prefix: str,
     start: str | None,
     end: str | None,
+    after: str | None,
     limit: int | None,
     keys_only: bool,
     reverse: bool,
@@ -221,15 +226,15 @@ def ls(
     Examples:
       kvctl ls user/
       kvctl ls --start a --end b --limit 10
+      kvctl ls user/ --after user/17 --limit 10
       kvctl ls session/ --count
       kvctl ls -o jsonl > all.jsonl
     """
-    if prefix and (start is not None or end is not None):
-        raise click.UsageError("give either PREFIX, or --start and --end")
+    low, high = bounds_after(key_of(after or ""), key_of(start or ""), key_of(end or ""), reverse)
     bounds: dict[str, Any] = {
         "prefix": key_of(prefix) if prefix else None,
-        "start": None if start is None else key_of(start),
-        "end": None if end is None else key_of(end),
+        "start": low,
+        "end": high,
         "consistency": consistency,
     }
     with settings.client() as client:

@@ -158,6 +158,7 @@ class BaseClient[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]]:
         prefix: str | bytes | None = None,
         start: str | bytes | None = None,
         end: str | bytes | None = None,
+        after: str | bytes | None = None,
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
@@ -169,7 +170,10 @@ class BaseClient[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]]:
         """Return an iterator of items in key order, read from one state that splits no transaction.
 
         Args:
-            prefix: only keys that begin with this prefix. Alternatively, `start` <= key < `end`.
+            prefix: only keys that begin with this prefix.
+            start: only keys from this one on. It is a whole key, also beside a `prefix`.
+            end: only keys below this one.
+            after: go on behind this key, the last one of the previous page, in the scan's direction.
             limit: stop after this many items.
             keys_only: leave the values empty.
             with_ttl: set `ttl_s` of each item to the seconds until the key expires.
@@ -179,6 +183,7 @@ class BaseClient[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]]:
             prefix,
             start,
             end,
+            after=after,
             reverse=reverse,
             keys_only=keys_only,
             with_ttl=with_ttl,

@@ -13,6 +13,7 @@ from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import Item
 from kvstore.ports.http.kv import FRESHNESS, age_head, consistency_of
 from kvstore.ports.http.routes import IDENTITY, Parameter, Routes
+from kvstore.reserved import bounds_after
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.keys.scans import Cursor, Freshness, KeyRange, Scan
 from kvstore.store.kv.queries import Row
@@ -23,7 +24,7 @@ _RANGE: Final = (
     Parameter("start", "bytes", "First key."),
     Parameter("end", "bytes", "First key that is not included."),
 )
-_OF_RANGES: Final = ("prefix", "start", "end", "order")
+_OF_RANGES: Final = ("prefix", "start", "end", "after", "order")
 
 _encode_line = msgspec.json.Encoder().encode
 
@@ -66,6 +67,7 @@ class RangeDeleted(TypedDict):
     grant="read",
     parameters=(
         *_RANGE,
+        Parameter("after", "bytes", "Go on behind this key, in the direction of `order`."),
         Parameter(
             "key",
             "bytes",
@@ -91,7 +93,9 @@ async def scan(exchange: Exchange) -> None:
     query, ranges = exchange.query, exchange.service.ranges
     freshness, is_count = Freshness(*consistency_of(query)), api.flag_of(query, "count_only")
     if "key" in query and (is_count or any(name in query for name in _OF_RANGES)):
-        raise InvalidArgument("key does not go with prefix, start, end, order or count_only", parameter="key")
+        raise InvalidArgument(
+            "key does not go with prefix, start, end, after, order or count_only", parameter="key"
+        )
     start = _start_of(exchange, is_count)
     limit = api.integer_of(query, "limit", 1, api.INT64_MAX)
     if is_count:
@@ -140,15 +144,17 @@ async def range_delete(exchange: Exchange) -> None:
     exchange.reply(RangeDeleted(deleted=done.deleted), head=REPLAYED if done.replayed else b"")
 
 
-def _range_of(query: api.Query, is_descending: bool = False) -> KeyRange:
+def _range_of(query: api.Query, is_count: bool = False) -> KeyRange:
+    prefix, start, end, after = (query.get(name, b"") for name in ("prefix", "start", "end", "after"))
+    is_descending = api.choice_of(query, "order", ("asc", "desc"), "asc") == "desc"
     return KeyRange.of(
-        query.get("prefix", b""), query.get("start", b""), query.get("end", b""), is_descending
+        prefix, *bounds_after(after, start, end, is_descending), is_descending and not is_count
     )
 
 
 def _start_of(exchange: Exchange, is_count: bool) -> KeyRange | Cursor:
     query = exchange.query
-    keys = _range_of(query, not is_count and api.choice_of(query, "order", ("asc", "desc"), "asc") == "desc")
+    keys = _range_of(query, is_count)
     text = api.text_of(query, "cursor")
     if text is None or (is_count and not text):
         return keys

@@ -285,6 +285,7 @@ ROWS = {
     },
     READS: {
         "Client.scan": lambda p: lambda: list(p.kv.scan(prefix=p.name)),
+        "Typed.scan": lambda p: lambda: list(typed(p).scan(prefix=p.name)),
         "Client.count": lambda p: partial(p.kv.count, prefix=p.name),
         "Client.wait_for": lambda p: partial(p.kv.wait_for, p.key(), wait=0.1),
         "Client.observe": lambda p: lambda: inside(p.kv.observe(p.name)),

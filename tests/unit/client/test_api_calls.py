@@ -97,11 +97,6 @@ def test_a_page_that_violates_the_api_is_garbled(body: bytes) -> None:
         page_in(body, codec.MSGPACK)
 
 
-def test_a_prefix_and_bounds_exclude_each_other() -> None:
-    with pytest.raises(InvalidArgument):
-        api_calls.key_range("p", "a", None)
-
-
 def test_an_empty_prefix_is_every_key() -> None:
     assert api_calls.scan_page(api_calls.key_range("", None, None), None, 5).target == "/v1/kv?limit=5"
     assert api_calls.delete_range("").target == "/v1/kv?prefix=&confirm=*".replace("*", "%2A")

@@ -397,7 +397,7 @@ def test_wrong_arguments_are_refused_before_anything_is_sent(kv: Any, cluster: L
     for wrong in (
         lambda: kv.put("", "1"),
         lambda: kv.get("k", consistency="eventual"),
-        lambda: list(kv.scan(prefix="a", start="b")),
+        lambda: list(kv.scan(prefix="a", limit=-1)),
     ):
         with pytest.raises(InvalidArgument):
             wrong()

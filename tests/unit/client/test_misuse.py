@@ -153,6 +153,7 @@ ROWS = {
     "Held.check": Row(lambda held: held.check(), False, False, LockLost),
     "Held.release": Row(lambda held: held.release(), False, ENDED, ENDED),
     "Typed.get": Row(lambda typed: typed.get(NEW), False, False, CLOSED),
+    "Typed.scan": Row(lambda typed: list(typed.scan(prefix=FULL)), True, True, CLOSED),
     "Typed.put": Row(lambda typed: typed.put(NEW, 0), True, True, CLOSED),
     "Typed.update": Row(lambda typed: typed.update(FULL, lambda number: number - 1), False, True, CLOSED),
     "Typed.live": Row(lambda typed: inside(typed.live(FULL)), True, True, CLOSED),

@@ -210,6 +210,9 @@ def test_lists_have_forms_for_programs(run: Run) -> None:
     assert document["items"][0]["key"] == "user/2"
     assert "value" not in document["items"][0]
     assert run("ls", "--start", "p", "--count").stdout == "2\n"
+    assert run("ls", "user/", "--end", "user/2", "-o", "raw").stdout == "user/1\n"
+    assert run("ls", "user/", "--after", "user/1", "-o", "raw").stdout == "user/2\n"
+    assert run("ls", "user/", "--after", "user/2", "--reverse", "-o", "raw").stdout == "user/1\n"
 
 
 def test_an_empty_list_is_an_empty_table(run: Run) -> None:

@@ -367,3 +367,10 @@ def test_a_watch_of_several_keys_needs_a_grant_for_each_for_as_long_as_it_lasts(
     reply = node.ask("GET", "/v1/watch?key=a&key=c", **as_user("ann"))
     add_user(node, "ann", "read c", by="root")
     assert [line["type"] for line in reply.lines] == ["start", "error"]
+
+
+def test_the_empty_page_behind_the_last_key_of_a_range_needs_no_wider_grant() -> None:
+    node = secured(ann="read app/")
+    target = "/v1/kv?prefix=app/&start=app/1&after=app/1&order=desc"
+    assert node.ask("GET", target, **as_user("ann")).content["items"] == []
+    assert node.ask("GET", target).status == 401

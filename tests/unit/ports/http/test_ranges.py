@@ -108,6 +108,13 @@ def test_range_is_what_prefix_start_and_end_have_in_common(query: str, expected:
     assert content["pos"]
 
 
+def test_after_goes_on_behind_a_key_in_either_order() -> None:
+    node = filled()
+    assert keys_of(node.ask("GET", "/v1/kv?prefix=k00&after=k007").content) == ["k008", "k009"]
+    assert keys_of(node.ask("GET", "/v1/kv?prefix=k01&after=k012&order=desc").content) == ["k011", "k010"]
+    assert node.ask("GET", "/v1/kv?prefix=k01&after=k012&order=desc&count_only=1").content["count"] == 2
+
+
 def test_keys_and_values_that_are_not_text_come_as_base64() -> None:
     node = ApiNode()
     node.ask("PUT", "/v1/kv/%FF%FE", b"\x80")
