@@ -340,3 +340,13 @@ def naming[E: KvError](error: E, key: bytes | None) -> E:
         error.detail += f": key {key.decode(errors='backslashreplace')!r:.200}"
         error.args, error.fields["key"] = (error.detail,), key
     return error
+
+
+def out_of_range(value: int, by: int, low: int | None, high: int | None) -> OutOfRange:
+    """The error of an incr that has failed at this value. It names the bound in the field `min` or `max`."""
+    step = f"{value} {'-' if by < 0 else '+'} {abs(by)}"
+    if low is not None and value + by < low:
+        return OutOfRange(f"{step} is below the minimum {low}", value=value, min=low)
+    if high is not None and value + by > high:
+        return OutOfRange(f"{step} is above the maximum {high}", value=value, max=high)
+    return OutOfRange(f"{step} does not fit into 64 bits", value=value)

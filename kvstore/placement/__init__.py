@@ -7,7 +7,15 @@ its replicas really are. All functions are pure and give the same answer on ever
 
 from typing import TYPE_CHECKING
 
-from kvstore.placement.hashing import SHARDS_MAX, ShardMap, hash_tag, tagged_prefix, token_of, turn_key
+from kvstore.placement.hashing import (
+    SHARDS_MAX,
+    ShardMap,
+    hash_tag,
+    tagged_prefix,
+    tagged_prefix_between,
+    token_of,
+    turn_key,
+)
 
 if TYPE_CHECKING:
     from kvstore.placement.planner import Placement, plan_placement

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 from mmh3 import mmh3_x64_128_utupledigest
 
+from kvstore.reserved import prefix_end
 from kvstore.types import META_SHARD, ShardId, Token
 
 TOKEN_BITS = 64
@@ -39,6 +40,12 @@ def tagged_prefix(key: bytes) -> bytes:
     have that tag."""
     tag = hash_tag(key)
     return b"" if tag == key else b"".join(key.partition(b"{%b}" % tag)[:2])
+
+
+def tagged_prefix_between(start: bytes, end: bytes | None) -> bytes:
+    """Return the prefix with a whole hash tag that all keys in [start, end) have, or b""."""
+    prefix = tagged_prefix(start)
+    return prefix if end and (end.startswith(prefix) or end == prefix_end(prefix)) else b""
 
 
 def turn_key(keys: Iterable[bytes]) -> bytes:

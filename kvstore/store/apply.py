@@ -33,7 +33,7 @@ def apply_once(batch: WriteBatch, command: list[Any]) -> Steps[CommandResult]:
         return CommandResult(False, [earlier] * len(ops))
     if batch.restoring.has_barrier and batch.restoring.barrier.stops(ops):
         return CommandResult(False, [batch.restoring.barrier.refusal()] * len(ops))
-    if batch.intents.locks and batch.intents.meets(ops):
+    if batch.intents.prepared_count and batch.intents.meets(ops):
         return batch.intents.locked(ops)
     if not session.exists:
         if not sessions.has_room(batch, session):
@@ -64,7 +64,7 @@ def _resume(
         fresh = {index: [SESSION_UNKNOWN] for index in missing}
     elif missing:
         to_do = list(missing.values())
-        if intents.locks and intents.meets(to_do):
+        if intents.prepared_count and intents.meets(to_do):
             return intents.locked(ops)
         batch.has_refused = False
         fresh = dict(zip(missing, (yield from apply_ops(batch, to_do)), strict=True))

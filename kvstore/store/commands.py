@@ -37,7 +37,7 @@ from kvstore.store.kv.ops import (
 from kvstore.store.ops import COPYING_CODES, OPS, Op, Packed, Runs, checked
 from kvstore.store.request_identity import RequestIdentity, check_identity
 from kvstore.store.splits.ops import SEAL
-from kvstore.store.txn.ops import GET, Get, transaction_of
+from kvstore.store.txn.ops import FIELD_LEVELS, FIELDS, GET, Get, transaction_of
 
 # Re-exported, so that code which only builds commands needs no other import.
 __all__ = ["DELETE", "DELETE_RANGE", "EXPIRE", "INCR", "LIMITS", "PUT"]
@@ -151,22 +151,24 @@ def has_seal(packed: bytes) -> bool:
 
 def parts_used(command: bytes) -> Iterator[int | str]:
     """Yields the op codes and option names in the command, including those in the branches of
-    transactions."""
+    transactions, and the compared fields that have a feature level."""
     _identity, ops = decode(command)
     for op in ops:
         transaction = transaction_of(op)
         if transaction is not None:
             ops += (*transaction.then, *transaction.otherwise)
+            compared = {field for _, field, *_ in transaction.compares}
+            yield from (name for name in FIELD_LEVELS if FIELDS[name] in compared)
         yield op[0]
         if isinstance(op[-1], dict):
             yield from op[-1]
 
 
 def parts_of_level(level: int) -> tuple[int | str, ...]:
-    """The op codes and option names that were introduced at a feature level."""
+    """The op codes, option names and compared fields that were introduced at a feature level."""
     levels: dict[int | str, int] = {code: op.shape.SPEC.level for code, op in OPS.items()}
     levels[GET] = Get.SPEC.level
-    return tuple(part for part, since in (levels | OPTION_LEVELS).items() if since == level)
+    return tuple(part for part, since in (levels | OPTION_LEVELS | FIELD_LEVELS).items() if since == level)
 
 
 def check(command: bytes) -> list[Packed]:

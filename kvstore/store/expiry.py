@@ -77,7 +77,7 @@ def apply_expire(batch: WriteBatch, op: Expire) -> Steps[ExpireResult]:
 
 
 def _expire_key(batch: WriteBatch, due_ms: int, key: bytes) -> bool:
-    if key in batch.intents.locks:
+    if batch.intents.holds(key):
         return False
     head = batch.head(keys.HEAD + key)
     mvcc.remove(batch, key, CHANGE_EXPIRE, head)

@@ -33,6 +33,7 @@ from kvstore.errors import (
     ShardSealed,
     TooLarge,
     TxnConflict,
+    naming,
 )
 from kvstore.phrases import QUOTA
 
@@ -40,6 +41,7 @@ OK: Final = 0
 PRECONDITION_FAILED: Final = 1
 """Followed by the key's current revision, 0 if the key is absent."""
 NOT_A_NUMBER: Final = 2
+"""Followed by the key, if a compare has failed so."""
 OUT_OF_RANGE: Final = 3
 """Followed by the key's current value."""
 SESSION_UNKNOWN: Final = 4
@@ -54,7 +56,8 @@ REFUSED: Final = 10
 """The op's deadline (`not_after`) has passed or is too far ahead, so the sender must build the op again with
 a new deadline. Sessions do not store this result."""
 TXN_FAILED: Final = 11
-"""Followed by the failed op's index in its branch, the op's result, and whether the compares held."""
+"""Followed by the failed op's index in its branch (None for a compare), its result, and whether the compares
+held."""
 READS_TOO_LARGE: Final = 12
 """Followed by the number of bytes that a transaction may read in one shard."""
 CLOSED: Final = 13
@@ -165,10 +168,11 @@ def error_of(result: Result) -> KvError | None:
     return _ERRORS[result[0]](*result[1:])
 
 
-def _txn_error(position: int, cause: Result, succeeded: bool) -> KvError:
+def txn_error(position: int | None, cause: Result, succeeded: bool) -> KvError:
     error = error_of(cause)
     assert error is not None, "a transaction failed because of an op that succeeded"
-    error.fields |= {"op": position, "succeeded": succeeded}
+    if position is not None:
+        error.fields |= {"op": position, "succeeded": succeeded}
     return error
 
 
@@ -187,7 +191,7 @@ _RESTORING: Final = "the store is being restored from a backup"
 _RECOVERING: Final = "shards are being recovered from a lost majority; `kvctl cluster recover` completes this"
 _ERRORS: Final[dict[int, Callable[..., KvError]]] = {
     PRECONDITION_FAILED: lambda found: Conflict(f"the key's revision is {found}", current_revision=found),
-    NOT_A_NUMBER: lambda: NotANumber("the value is not a decimal integer"),
+    NOT_A_NUMBER: lambda key=None: naming(NotANumber("the value is not a decimal integer"), key),
     OUT_OF_RANGE: lambda value: OutOfRange("the sum leaves its bounds or 64 bits", value=value),
     SESSION_UNKNOWN: lambda: OutcomeUnknown(
         "the record of this session and sequence is gone", reason="session-unknown"
@@ -209,7 +213,7 @@ _ERRORS: Final[dict[int, Callable[..., KvError]]] = {
     ITEM_LOST: lambda: ItemLost(
         "this token no longer holds the item: its time ran out, or it was acknowledged, given back or deleted"
     ),
-    TXN_FAILED: _txn_error,
+    TXN_FAILED: txn_error,
     OVER_QUOTA: _quota_error,
     READS_TOO_LARGE: lambda size: TooLarge(
         f"the reads of one shard have more than {size} bytes", limit="txn_read_bytes_max", max=size

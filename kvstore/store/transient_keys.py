@@ -4,7 +4,10 @@ The history has no trace of them, because an HTTP watch must not see the deletio
 This record is only in memory, so applying an op must never depend on it.
 """
 
+from itertools import takewhile
 from typing import Final
+
+from kvstore.spans import Spans
 
 KEYS_MAX: Final = 1000
 
@@ -24,3 +27,8 @@ class TransientKeys:
     def may_have_existed(self, key: bytes, since: int) -> bool:
         """Whether the key came and went after the revision `since`. True if that is not known."""
         return self._revisions.get(key, self._known_after) > since
+
+    def may_have_had_any(self, spans: Spans, since: int) -> bool:
+        """Like `may_have_existed`, for any key of the spans."""
+        recent = takewhile(lambda key: self._revisions[key] > since, reversed(self._revisions))
+        return self._known_after > since or bool(spans.among(recent))

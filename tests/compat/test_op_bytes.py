@@ -58,6 +58,18 @@ EVENT_OPS: dict[str, commands.Op] = {
     "events-keys": Write(1, 0, {}, {b"_redis/{db%d}/k123456name" % n: (b"\0v", 1) for n in (0, 1)}, []),
     "events-expire": ExpireAndNotify(1, 100),
 }
+COUNTED = [b"r/", txn_commands.COUNT, 0, [0, [[b"r/", b"r0"], [b"s", None]], 1]]
+AT_LEAST = [b"r/n", txn_commands.NUMBER, 5, -5]
+COMPARE_OPS: dict[str, commands.Op] = {
+    "compare-number": txn_commands.Txn([AT_LEAST], [commands.put(b"r/n", b"text")], []),
+    "compare-no-number": txn_commands.Txn([AT_LEAST], [], []),
+    "compare-count": txn_commands.Txn([COUNTED], [], []),
+    "compare-prepare": txn_commands.Prepare(
+        b"t", 9_000, [(0, 9_000)], [COUNTED, AT_LEAST], [], [], None, False
+    ),
+    "compare-locked": commands.put(b"z", b""),
+    "compare-abort": txn_commands.Decide(b"t", False, False),
+}
 JOBS = [queues.Append(b"q", b"next", 0, 1_800_000_000_000, nonce) for nonce in (b"a", b"b")]
 QUEUE_OPS: dict[str, commands.Op] = {
     "jobs-put": queues.Append(b"q", b"now", 0, 1_800_000_000_000, b""),
@@ -214,6 +226,7 @@ def current() -> dict[str, str]:
         LONG_OUTAGE_OPS,
         GAP_OPS,
         FREE_OPS,
+        COMPARE_OPS,
     )
     return {name: line for sample in samples for name, line in applied(sample).items()}
 

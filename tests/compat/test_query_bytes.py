@@ -128,7 +128,10 @@ SENT = [
     (EtcdState(), ("etcd_state",)),
     (Txns(b"", 5), ("txns", b"", 5)),
     (Written(1), ("written", 1)),
-    (ReadKeys([b"k"], [b"x"], 1), ("txn_keys", [b"k"], [b"x"], 1)),
+    (
+        ReadKeys([b"k"], [b"x"], 1, [([(b"a", None)], 9)]),
+        ("txn_keys", [b"k"], [b"x"], 1, [([(b"a", None)], 9)]),
+    ),
     (
         Overtaken([(b"k", 0)], IDENTITY),
         ("txn_overtaken", [(b"k", 0)], msgspec.structs.astuple(IDENTITY)),

@@ -13,7 +13,7 @@ from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.failures import READ_BACK, Failure, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.client.item import Item
-from kvstore.reserved import bounds_after
+from kvstore.spans import bounds_after
 
 _consistency_option = click.option(
     "--consistency",

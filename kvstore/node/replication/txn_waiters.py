@@ -19,9 +19,10 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.errors import Overloaded, TxnConflict, naming
 from kvstore.node.replication.calls import Call, ReadCall, Stage, WriteCall
+from kvstore.spans import Spans
 from kvstore.store import commands
 from kvstore.store.txn import ops as txn_commands
-from kvstore.store.txn.intents import Intents, keys_of
+from kvstore.store.txn.intents import Intents, Needs, needs_of
 
 CALLS_MAX: Final = 4096
 BYTES_MAX: Final = 16 << 20
@@ -33,8 +34,7 @@ EARLY_S: Final = 0.1
 class _HeldWrite(NamedTuple):
     call: WriteCall
     ops: list[commands.Packed]
-    shared: set[bytes]
-    exclusive: set[bytes]
+    needs: Needs
 
     @property
     def is_prepare(self) -> bool:
@@ -47,14 +47,21 @@ class _Claims:
     def __init__(self) -> None:
         self._shared: set[bytes] = set()
         self._exclusive: set[bytes] = set()
+        self._spans = Spans()
 
     def add(self, held: _HeldWrite) -> None:
-        self._shared |= held.shared
-        self._exclusive |= held.exclusive
+        self._shared |= held.needs.shared
+        self._exclusive |= held.needs.exclusive
+        if held.needs.spans:
+            self._spans = Spans((*self._spans, *held.needs.spans))
 
-    def forbid(self, shared: set[bytes], exclusive: set[bytes]) -> set[bytes]:
-        """Those of the keys whose locks would conflict with a claim."""
-        return (self._exclusive & shared) | (self._exclusive & exclusive) | (self._shared & exclusive)
+    def forbid(self, needs: Needs) -> set[bytes]:
+        """The keys at which these locks would conflict with a claim."""
+        shared, exclusive, spans = needs
+        claimed = (self._exclusive & shared) | (self._exclusive & exclusive) | (self._shared & exclusive)
+        if spans or self._spans:
+            claimed.update(Spans(spans).among(self._exclusive), self._spans.among(exclusive))
+        return claimed
 
 
 class _HeldRead(NamedTuple):
@@ -95,7 +102,7 @@ class TxnWaiters:
         elif call.done is not None and self._has_room(call, len(call.command)):
             self._byte_count += len(call.command)
             ops = commands.decode(call.command)[1]
-            held = _HeldWrite(call, ops, *keys_of(ops))
+            held = _HeldWrite(call, ops, needs_of(ops))
             place = len(self._writes)
             if call in self._freed and not held.is_prepare:
                 self._starving.append(held)
@@ -123,8 +130,8 @@ class TxnWaiters:
         prepare = txn_commands.transaction_of(ops[0]) if ops else None
         if not isinstance(prepare, txn_commands.Prepare):
             return False
-        keys = keys_of(ops)
-        if not (claimed := self._claims.forbid(*keys) or (starving and starving.forbid(*keys))):
+        needs = needs_of(ops)
+        if not (claimed := self._claims.forbid(needs) or (starving and starving.forbid(needs))):
             return False
         if prepare.waits:
             self.hold_write(call)
@@ -141,8 +148,8 @@ class TxnWaiters:
         self._releases_seen = intents.releases
         writes, kept, claims, starving = [], [], _Claims(), self._starving_claims()
         for held in self._writes:
-            yields = held.is_prepare and starving.forbid(held.shared, held.exclusive)
-            if yields or claims.forbid(held.shared, held.exclusive) or intents.holds_up(held.ops):
+            yields = held.is_prepare and starving.forbid(held.needs)
+            if yields or claims.forbid(held.needs) or intents.holds_up(held.ops):
                 kept.append(held)
             else:
                 writes.append(held.call)
@@ -195,7 +202,7 @@ class TxnWaiters:
                 continue
             if held.is_prepare:
                 leaves_at = self._leaves_at[call] = known.get(call, (now + call.deadline) / 2)
-                if now >= leaves_at and (claimed := ahead.forbid(held.shared, held.exclusive)):
+                if now >= leaves_at and (claimed := ahead.forbid(held.needs)):
                     conflict = TxnConflict("too many transactions wait for a key of this one")
                     call.fail(naming(conflict, min(claimed)))
                     continue
@@ -215,7 +222,7 @@ def _locked_key(call: Call, intents: Intents) -> bytes | None:
     """A key of the call that a transaction holds. Keys in a range are left out, since some may be hidden from
     the caller."""
     if type(call) is WriteCall:
-        read, written = keys_of(commands.decode(call.command)[1])
+        read, written, _ = needs_of(commands.decode(call.command)[1])
     else:
         read, written = {*call.query.conflicting_keys(())} if type(call) is ReadCall else set(), set()
     return min((key for key in read | written if intents.is_blocked({key}, {key} & written)), default=None)

@@ -1,14 +1,16 @@
 """A transaction, divided among the shards of one shard map."""
 
 from collections import defaultdict
+from collections.abc import Iterable
 
 from kvstore.node.replication.calls import Requester
 from kvstore.placement import ShardMap
+from kvstore.spans import Span, Spans
 from kvstore.store import commands
 from kvstore.store.kv.ops import lease_of
 from kvstore.store.queues.ops import Complete
 from kvstore.store.results import foreign_result
-from kvstore.store.txn.ops import Compare, Get, Parts, TxnResult
+from kvstore.store.txn.ops import COUNT, Compare, Get, Parts, RangeOperand, TxnResult
 from kvstore.types import ShardId
 
 
@@ -34,7 +36,11 @@ class TxnPart:
 
     @property
     def read_keys(self) -> list[bytes]:
-        return [*(compare.key for compare in self.compares), *self.got(True), *self.got(False)]
+        return [*(compare.key for compare in self.key_compares), *self.got(True), *self.got(False)]
+
+    @property
+    def key_compares(self) -> list[Compare]:
+        return [compare for compare in self.compares if compare.field != COUNT]
 
     def got(self, branch: bool) -> list[bytes]:
         """The keys of a branch's gets."""
@@ -51,6 +57,8 @@ class TxnPlan:
         self.counts = [0, 0]
         self.written_keys: list[bytes] = []
         """The keys that either branch writes, without those of queues."""
+        self.ranges: list[Compare] = []
+        """The compares of counts, by their positions."""
 
     @property
     def shards(self) -> list[ShardId]:
@@ -67,6 +75,21 @@ class TxnPlan:
 
     def add_compare(self, shard: ShardId, compare: Compare) -> None:
         self.parts[shard].compares.append(compare)
+
+    def add_range(
+        self, shards: Iterable[ShardId], name: bytes, spans: list[Span], operator: int, wanted: int
+    ) -> None:
+        """Compare the number of keys in the spans. Only these shards can hold any."""
+        compare = Compare(name, COUNT, operator, RangeOperand(len(self.ranges), spans, wanted))
+        self.ranges.append(compare)
+        for shard in shards:
+            self.add_compare(shard, compare)
+
+    @property
+    def contested_keys(self) -> list[bytes]:
+        """The keys that it writes, and the names of the ranges that it both counts and writes."""
+        written = self.written_keys
+        return written + [each.key for each in self.ranges if Spans(each.operand.spans).among(written)]
 
     def add_op(self, shard: ShardId, branch: bool, op: commands.Op) -> None:
         part = self.parts[shard]

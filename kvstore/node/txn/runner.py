@@ -50,7 +50,7 @@ class TxnRunner:
             # A shard's log orders its own transactions, and applies many of them at once.
             if len(plan.parts) > 1 and not (is_in_turn or plan.is_exempt):
                 # If its turn is late it goes on, since only a shard knows of earlier tries.
-                _, behind = await self._lines.wait(plan, plan.written_keys, (deadline - self._now()) / 2)
+                _, behind = await self._lines.wait(plan, plan.contested_keys, (deadline - self._now()) / 2)
                 if behind is not None:
                     on_wait(behind)
                     if not is_doubtful and (lost := await self._refute(plan, identity, deadline)):

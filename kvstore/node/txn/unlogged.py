@@ -4,7 +4,8 @@
 prepared transactions that write its keys. Before the round, this node knows a revision that each shard has
 passed. If no key has changed after that revision, the round shows the state at its own beginning: all that it
 shows was committed by then, and it has waited for every transaction that had all its votes by then. Otherwise
-the round is *spoiled*, and the next one starts from the revisions that it has found.
+the round is *spoiled*, and the next one starts from the revisions that it has found. A range that is counted
+has changed if a key has come or gone in it.
 
 **One that cannot succeed.** It has no else-branch, and wants a key at a revision that the key has left. That
 stays true for ever, so a replica of any age can show it. The same replica must show that no earlier try of
@@ -13,7 +14,7 @@ the request was applied, which would have stored its result together with its ch
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore import levels
 from kvstore.base.runtime.promises import gather
@@ -25,9 +26,9 @@ from kvstore.reserved import is_queue_key
 from kvstore.store.kv.ops import Item
 from kvstore.store.ops import Packed
 from kvstore.store.request_identity import RequestIdentity
-from kvstore.store.results import OK
-from kvstore.store.txn.compares import holds_for
-from kvstore.store.txn.ops import OPERATORS, REVISION, VALUE, TxnResult
+from kvstore.store.results import NOT_A_NUMBER, OK, txn_error
+from kvstore.store.txn.compares import NEEDS_VALUE, false_counts, holds_for
+from kvstore.store.txn.ops import OPERATORS, REVISION, Tally, TxnResult, ranges_in
 from kvstore.store.txn.queries import Overtaken, ReadKeys
 from kvstore.types import ShardId
 
@@ -89,23 +90,19 @@ class UnloggedTxns:
     async def _round(
         self, plan: TxnPlan, since: Revisions, deadline: float
     ) -> CommittedTxn | _Spoiled | None:
-        queries = {shard: _query_of(plan.parts[shard], since.get(shard)) for shard in plan.shards}
-        answers = await gather(self._router.read(*each, "linearizable", deadline) for each in queries.items())
-        items: dict[bytes, Packed | None] = {}
-        revisions, clocks, is_unchanged = {}, {}, True
-        for (shard, query), answer in zip(queries.items(), answers, strict=True):
-            if (found := answer.value) is None:
-                return None
-            items.update(zip((*query.whole, *query.bare), found.items, strict=True))
-            revisions[shard], clocks[shard] = found.revision, answer.clock_ms
-            is_unchanged &= found.is_unchanged
-        self.note(revisions)
-        failed = _failed_among(plan, items)
+        if (look := await self._look(plan, since, deadline)) is None:
+            return None
+        items, revisions, clocks = look.items, look.revisions, look.clocks
+        failed, undefined_keys = _failed_among(plan, items)
+        # Without an else-branch, a false compare of a key is the whole result. The rest may be of any moment.
+        if plan.counts[False] or not failed:
+            if not look.is_unchanged:
+                return _Spoiled()
+            failed += look.failed_ranges
         if failed and not plan.counts[False]:
-            # One false compare is the whole result, so the other keys may be of any moment.
             return CommittedTxn(False, [], revisions, clocks, failed=failed)
-        if not is_unchanged:
-            return _Spoiled()
+        if undefined_keys and not failed:
+            raise txn_error(None, [NOT_A_NUMBER, undefined_keys[0]], True)
         results = {
             shard: TxnResult(
                 OK, revisions[shard], [[OK, items[key]] for key in part.got(not failed)], not failed
@@ -113,6 +110,25 @@ class UnloggedTxns:
             for shard, part in plan.parts.items()
         }
         return joined(plan, results, clocks, replayed=False)._replace(failed=failed, as_of=since or revisions)
+
+    async def _look(self, plan: TxnPlan, since: Revisions, deadline: float) -> _Look | None:
+        queries = {shard: _query_of(plan.parts[shard], since.get(shard)) for shard in plan.shards}
+        answers = await gather(self._router.read(*each, "linearizable", deadline) for each in queries.items())
+        items: dict[bytes, Packed | None] = {}
+        tallies: list[Tally] = []
+        revisions, clocks, is_unchanged = {}, {}, True
+        for (shard, query), answer in zip(queries.items(), answers, strict=True):
+            if (found := answer.value) is None:
+                return None
+            items.update(zip((*query.whole, *query.bare), found.items, strict=True))
+            if found.counts:
+                counted = zip(ranges_in(plan.parts[shard].compares), found.counts, strict=True)
+                tallies += (Tally(*compared, count) for compared, count in counted)
+            revisions[shard], clocks[shard] = found.revision, answer.clock_ms
+            is_unchanged &= found.is_unchanged
+        self.note(revisions)
+        failed_ranges = [plan.ranges[position].key for position in false_counts(tallies)] if tallies else []
+        return _Look(items, failed_ranges, revisions, clocks, is_unchanged)
 
     # ---- commits that cannot succeed -------------------------------------------------------------
 
@@ -146,6 +162,11 @@ class UnloggedTxns:
         compared = {compare.key for part in plan.parts.values() for compare in part.compares}
         if len(compared) == 1:
             return [*compared]
+        if plan.ranges:
+            with suppress(KvError):
+                if (look := await self._look(plan, {}, deadline)) is not None:
+                    return _failed_among(plan, look.items)[0] + look.failed_ranges
+            return ()
         wanted = {shard: _wanted_revisions(part) for shard, part in plan.parts.items()}
         queries = {shard: Overtaken(each, None) for shard, each in wanted.items() if each}
         failed, _ = await self._ask(queries, deadline)
@@ -196,19 +217,35 @@ class _Spoiled:
     """A round in which a key has changed."""
 
 
+class _Look(NamedTuple):
+    """What the shards have answered in a round."""
+
+    items: dict[bytes, Packed | None]
+    failed_ranges: list[bytes]
+    """The names of the ranges whose compares are false."""
+    revisions: dict[ShardId, int]
+    clocks: dict[ShardId, int]
+    is_unchanged: bool
+
+
 def _query_of(part: TxnPart, since: int | None) -> ReadKeys:
-    valued = (compare.key for compare in part.compares if compare.field == VALUE)
+    valued = (compare.key for compare in part.compares if compare.field in NEEDS_VALUE)
     whole = dict.fromkeys((*part.got(True), *part.got(False), *valued))
-    return ReadKeys([*whole], [key for key in dict.fromkeys(part.read_keys) if key not in whole], since)
+    bare = [key for key in dict.fromkeys(part.read_keys) if key not in whole]
+    ranges = [(counted.spans, counted.wanted + 1) for _, counted in ranges_in(part.compares)]
+    return ReadKeys([*whole], bare, since, ranges)
 
 
-def _failed_among(plan: TxnPlan, items: Mapping[bytes, Packed | None]) -> list[bytes]:
-    return [
-        key
-        for part in plan.parts.values()
-        for key, *test in part.compares
-        if not holds_for(None if (item := items[key]) is None else Item(*item), *test)
-    ]
+def _failed_among(plan: TxnPlan, items: Mapping[bytes, Packed | None]) -> tuple[list[bytes], list[bytes]]:
+    """The single keys whose compares are false, and those whose compares are undefined."""
+    failed: list[bytes] = []
+    undefined: list[bytes] = []
+    for part in plan.parts.values():
+        for key, *test in part.key_compares:
+            holds = holds_for(None if (item := items[key]) is None else Item(*item), *test)
+            if not holds:
+                (undefined if holds is None else failed).append(key)
+    return failed, undefined
 
 
 def _wanted_revisions(part: TxnPart) -> list[tuple[bytes, int]]:

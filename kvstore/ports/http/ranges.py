@@ -13,9 +13,9 @@ from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import Item
 from kvstore.ports.http.kv import FRESHNESS, age_head, consistency_of
 from kvstore.ports.http.routes import IDENTITY, Parameter, Routes
-from kvstore.reserved import bounds_after
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.keys.scans import Cursor, Freshness, KeyRange, Scan
+from kvstore.spans import bounds_after
 from kvstore.store.kv.queries import Row
 
 _STREAM_PAGE_ITEMS: Final = 512

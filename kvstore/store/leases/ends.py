@@ -56,7 +56,7 @@ def _delete(
     for key in _keys_of(batch, written, lease_id, generation):
         if deleted == room or held == KEYS_MAX:
             return deleted, False
-        if key in batch.intents.locks:
+        if batch.intents.holds(key):
             held += 1
         else:
             mvcc.remove(batch, key, change)

@@ -131,7 +131,8 @@ def _finish(
 
 
 def _is_void(batch: WriteBatch, op: ops.Write) -> Steps[bool]:
-    if op.term != batch.term or (batch.intents.locks and batch.intents.is_blocked(op.guards, op.writes)):
+    intents = batch.intents
+    if op.term != batch.term or (intents.prepared_count and intents.is_blocked(op.guards, op.writes)):
         return True
     if op.revision != batch.revision or isinstance(op, ops.WriteAndTouch):
         for key, revision in op.guards.items():

@@ -121,7 +121,7 @@ def _begin(batch: WriteBatch, op: ops.BeginStandby | ops.ClaimEpoch) -> bool:
     own = batch.restoring.standby
     takes_leftovers = isinstance(op, ops.StandbyOverLeftovers | ops.ClaimOverLeftovers)
     has_keys = batch.key_count and (not takes_leftovers or has_visible_keys(batch.scan))
-    is_used = has_keys or batch.intents.locks or batch.restoring.has_barrier
+    is_used = has_keys or batch.intents.locks or batch.intents.spans or batch.restoring.has_barrier
     if own.phase == state.OFF and own.id != op.id and not is_used:
         batch.restoring.write_standby(batch, Standby(op.id, FOLLOWING, op.source))
         hold_index.reset(batch)

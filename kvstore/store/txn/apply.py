@@ -30,6 +30,7 @@ from kvstore.store.request_identity import TxnIdentity
 from kvstore.store.results import (
     IDENTITY_MISMATCH,
     ITEM_LOST,
+    NOT_A_NUMBER,
     OK,
     READS_TOO_LARGE,
     REFUSED,
@@ -99,33 +100,37 @@ class Decision(NamedTuple):
 def decision_of(packed_votes: Sequence[Packed]) -> Decision:
     """Computes the decision, once every shard has voted yes."""
     votes = [Vote(*vote) for vote in packed_votes]
-    branch = all(vote.compares_hold for vote in votes)
+    tallies = (tally for vote in votes for tally in vote.tallies)
+    branch = all(vote.compares_hold for vote in votes) and not compares.false_counts(tallies)
     for position, vote in enumerate(votes):
         if (failure := vote.failure(True)) is not None and failure.result[0] == ITEM_LOST:
             return Decision(False, True, (position, failure))
-    for position, vote in enumerate(votes):
-        failure = vote.failure(branch)
-        if failure is not None:
-            return Decision(False, branch, (position, failure))
-    return Decision(True, branch, None)
+    failures = [(at, failure) for at, vote in enumerate(votes) if (failure := vote.failure(branch))]
+    # As in one shard, an undefined compare comes before the failure of an op.
+    first = min(failures, key=lambda each: each[1].position is not None, default=None)
+    return Decision(first is None, branch, first)
 
 
 @applies(Txn)
 def _apply_txn(batch: WriteBatch, op: Txn) -> Steps[TxnResult | Refusal]:
-    branch = yield from compares.hold(batch, op.compares)
+    finding = yield from compares.evaluate(batch, op.compares)
+    branch = finding.holds and not compares.false_counts(finding.tallies)
     if not branch and (lost := _lost_item(batch, op.then)):
         return Refusal([TXN_FAILED, *lost, True])
     ops = op.then if branch else op.otherwise
-    failure = _failure_of(batch, ops)
+    failure = _failure_of(batch, ops, finding.undefined_key if branch else None)
     if failure is not None:
         return Refusal([REFUSED]) if _is_late(failure) else Refusal([TXN_FAILED, *failure, branch])
     return (yield from _run_branch(batch, ops, branch))
 
 
-def _failure_of(batch: WriteBatch, ops: Sequence[Packed]) -> list[Any] | None:
-    """Returns a packed `BranchFailure` if an op would fail, in which case no op of the branch may run."""
+def _failure_of(batch: WriteBatch, ops: Sequence[Packed], undefined_key: bytes | None) -> list[Any] | None:
+    """Returns a packed `BranchFailure` if an op would fail, in which case no op of the branch may run. An
+    undefined compare fails the then-branch, and so counts only if no other compare is false."""
     if lost := _lost_item(batch, ops):
         return lost
+    if undefined_key is not None:
+        return [None, [NOT_A_NUMBER, undefined_key]]
     read_bytes, refusal = 0, None
     for index, op in enumerate(map(branch_op, ops)):
         if isinstance(op, Get):
@@ -226,11 +231,13 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Steps[TxnStatus | Refusal]
             return Refusal(intents.locked([op]).results[0])
         _refuse(batch, txid, not_after_ms)
         return TxnStatus(OK, NO)
-    failures = [_failure_of(batch, op.then), _failure_of(batch, op.otherwise)]
+    finding = yield from compares.evaluate(batch, op.compares)
+    failures = [_failure_of(batch, op.then, finding.undefined_key), _failure_of(batch, op.otherwise, None)]
     if any(map(_is_late, failures)):
         _refuse(batch, txid, not_after_ms)
         return Refusal([REFUSED])
-    vote = [(yield from compares.hold(batch, op.compares)), *failures]
+    tallies = [[test, [*counted], found] for test, counted, found in finding.tallies]
+    vote = Vote(finding.holds, failures[0], failures[1], tallies or None).as_list()
     # A branch with a failure never runs, so it reserves nothing.
     then, otherwise = (
         branch if failure is not None else _with_leases_reserved(batch, branch)

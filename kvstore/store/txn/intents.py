@@ -10,15 +10,18 @@ A tablet is the database of one replica. The shard clock is the replicated time 
 | `mp` | the latest `PauseRecord` |
 
 A prepared transaction has a shared lock on each key that it only compares or reads, and an exclusive lock on
-each key that it writes. A command that conflicts with a lock applies as LOCKED, before any of its ops runs.
+each key that it writes. A range that it has counted has a shared lock too, on all keys that are or may come
+there. A command that conflicts with a lock applies as LOCKED, before any of its ops runs.
 """
 
 import copy
-from collections.abc import Iterable, Sequence, Sized
+from collections.abc import Collection, Iterable, Sequence, Sized
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from kvstore.spans import Span, Spans
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.ops import KEY_CODES, Packed, unpack
@@ -26,7 +29,7 @@ from kvstore.store.queries import Query
 from kvstore.store.request_identity import TxnIdentity
 from kvstore.store.results import LOCKED, CommandResult
 from kvstore.store.slices import BYTES_PER_WORK
-from kvstore.store.txn.ops import TxnResult
+from kvstore.store.txn.ops import TxnResult, Vote
 
 if TYPE_CHECKING:
     from kvstore.store.write_batch import WriteBatch
@@ -47,6 +50,10 @@ class Prepared(msgspec.Struct, frozen=True, array_like=True, tag=1):
     shared: list[bytes]
     exclusive: list[bytes]
     identity: TxnIdentity | None
+
+    @property
+    def spans(self) -> list[Span]:
+        return [span for tally in Vote(*self.vote).tallies for span in tally.operand.spans]
 
 
 class Committed(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -107,7 +114,7 @@ class Pending(NamedTuple):
 
 class Intents:
     """Caches a tablet's locks and unfinished transactions. While there are none, the lock check of a command
-    is only a test for an empty dict. All changes to the records go through this class."""
+    is only a test of `prepared_count`. All changes to the records go through this class."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -122,6 +129,9 @@ class Intents:
         self.releases += 1
         self._before: Intents | None = None
         self.locks: dict[bytes, KeyLock] = {}
+        self._spans_by_holder: dict[bytes, list[Span]] = {}
+        self.spans = Spans()
+        """The locked ranges. Readers pass them, so `applied` needs no copy."""
         self.exclusive_count = 0
         self.prepared_count = 0
         self.pending: dict[bytes, Pending] = {}
@@ -246,6 +256,9 @@ class Intents:
             self._set(key, KeyLock(False, (*others, txid)))
         for key in record.exclusive:
             self._set(key, KeyLock(True, (txid,)))
+        if spans := record.spans:
+            self._spans_by_holder[txid] = spans
+            self._join_spans()
 
     def unlock(self, txid: bytes, record: Prepared) -> None:
         """Releases the transaction's locks. The caller must replace its record."""
@@ -254,9 +267,14 @@ class Intents:
             lock = self.locks[key]
             left = tuple(holder for holder in lock.holders if holder != txid)
             self._set(key, KeyLock(lock.is_exclusive, left))
+        if self._spans_by_holder.pop(txid, None):
+            self._join_spans()
         if record.identity is not None:
             self._identities.pop((record.identity.session, record.identity.sequence), None)
         self.releases += 1
+
+    def _join_spans(self) -> None:
+        self.spans = Spans(chain.from_iterable(self._spans_by_holder.values()))
 
     def _set(self, key: bytes, lock: KeyLock) -> None:
         old = self.locks.pop(key, None)
@@ -265,10 +283,20 @@ class Intents:
         if lock.holders:
             self.locks[key] = lock
 
+    def holds(self, key: bytes) -> bool:
+        """Whether a lock forbids to write the key."""
+        return key in self.locks or key in self.spans
+
+    def is_written_within(self, spans: Collection[Span]) -> bool:
+        """Whether a key of these spans has an exclusive lock."""
+        if not (spans and self.exclusive_count):
+            return False
+        return any(self.locks[key].is_exclusive for key in Spans(spans).among(self.locks))
+
     def is_blocked(self, shared: Iterable[bytes], exclusive: Iterable[bytes]) -> bool:
         """Whether an existing lock conflicts with taking these shared and exclusive locks."""
         locks = self.locks
-        if any(key in locks for key in exclusive):
+        if any(map(self.holds, exclusive)):
             return True
         return bool(self.exclusive_count) and any(key in locks and locks[key].is_exclusive for key in shared)
 
@@ -278,12 +306,15 @@ class Intents:
 
     def meets(self, ops: Iterable[Packed]) -> bool:
         """Whether any of the ops conflicts with a lock."""
-        return any(op[1] in self.locks if op[0] in KEY_CODES else unpack(op).is_blocked(self) for op in ops)
+        return any(self.holds(op[1]) if op[0] in KEY_CODES else unpack(op).is_blocked(self) for op in ops)
 
     def holds_up(self, ops: Sequence[Packed]) -> bool:
         """Whether the leader must delay proposing the command, because a key that it needs is locked. Unlike
         `meets`, this also considers the keys of `Prepare` ops."""
-        return self.meets(ops) or self.is_blocked(*keys_of(ops))
+        if self.meets(ops):
+            return True
+        shared, exclusive, spans = needs_of(ops)
+        return self.is_blocked(shared, exclusive) or self.is_written_within(spans)
 
     def locked(self, ops: Sized) -> CommandResult:
         """Counts a command that conflicts with a lock, and returns its result."""
@@ -307,12 +338,20 @@ class Intents:
         return pending is not None and not pending.is_committed
 
 
-def keys_of(ops: Iterable[Packed]) -> tuple[set[bytes], set[bytes]]:
-    """The keys that the ops read and the keys that they write, as far as they name single keys."""
-    shared: set[bytes] = set()
-    exclusive: set[bytes] = set()
-    for op in ops:
-        read, written = unpack(op).lock_sets()
-        shared.update(read)
-        exclusive.update(written)
-    return shared, exclusive
+class Needs(NamedTuple):
+    """The locks that some ops must find free."""
+
+    shared: set[bytes]
+    exclusive: set[bytes]
+    spans: list[Span]
+
+
+def needs_of(ops: Iterable[Packed]) -> Needs:
+    """The single keys that the ops read and write, and the ranges that they count."""
+    needs = Needs(set(), set(), [])
+    for op in map(unpack, ops):
+        read, written = op.lock_sets()
+        needs.shared.update(read)
+        needs.exclusive.update(written)
+        needs.spans.extend(op.read_spans())
+    return needs

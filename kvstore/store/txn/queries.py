@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
 from kvstore import levels
+from kvstore.spans import Span, Spans
 from kvstore.store.format import records
 from kvstore.store.format.keys import HEAD
 from kvstore.store.kv import history
@@ -12,6 +13,7 @@ from kvstore.store.queries import HeadOf, Query, Unsigned, registered
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import Fields
 from kvstore.store.txn.apply import READ_BYTES_MAX
+from kvstore.store.txn.ranges import count_for_query, has_same_keys
 
 if TYPE_CHECKING:
     from kvstore.store.machine import Machine
@@ -22,7 +24,9 @@ class KeysRead(Fields):
     """The `Item` of each key of `whole` and then of `bare`, or None if it is absent."""
     revision: int
     is_unchanged: bool
-    """No key was written or deleted after the revision `since`."""
+    """After the revision `since`, no key was written or deleted, and none has come or gone in a range."""
+    counts: list[int]
+    """The number of keys in each range, up to its maximum."""
 
 
 @registered
@@ -36,6 +40,8 @@ class ReadKeys(Query[KeysRead | None], frozen=True, tag="txn_keys"):
     """The keys whose values are not needed."""
     since: Unsigned | None
     """None stands for the newest revision."""
+    ranges: list[tuple[list[Span], Unsigned]] = []
+    """The spans of each range, and the count at which to stop."""
 
     def answer_in(self, machine: Machine, head_of: HeadOf) -> KeysRead | None:
         # A mirror takes no locks, so a standby could show half a transaction.
@@ -51,10 +57,18 @@ class ReadKeys(Query[KeysRead | None], frozen=True, tag="txn_keys"):
                     return None
                 items.append(None if head is None else _item(machine, head, has_value=has_values))
                 is_unchanged = is_unchanged and _is_unchanged(machine, key, head, self.since)
-        return KeysRead(items, machine.revision, is_unchanged)
+        counts: list[int] | None = []
+        if self.ranges:
+            counts = count_for_query(machine, self.ranges)
+            is_unchanged = is_unchanged and _has_same_keys(machine, self._spans, self.since)
+        return None if counts is None else KeysRead(items, machine.revision, is_unchanged, counts)
 
     def conflicting_keys(self, locked: Collection[bytes]) -> Iterable[bytes]:
-        return (*self.whole, *self.bare)
+        return (*self.whole, *self.bare, *(self._spans.among(locked) if self.ranges else ()))
+
+    @property
+    def _spans(self) -> Spans:
+        return Spans(span for spans, _ in self.ranges for span in spans)
 
 
 def _item(machine: Machine, head: bytes, *, has_value: bool) -> Packed:
@@ -75,6 +89,12 @@ def _is_unchanged(machine: Machine, key: bytes, head: bytes | None, since: int |
     # An absent key may have come and gone.
     deleted_at = history.deleted_at(machine.engine, machine.meta, key) or 0
     return deleted_at <= since and not machine.transient.may_have_existed(key, since)
+
+
+def _has_same_keys(machine: Machine, spans: Spans, since: int | None) -> bool:
+    if since is None or since == machine.revision:
+        return True
+    return machine.compacted <= since < machine.revision and has_same_keys(machine, spans, since)
 
 
 @registered

@@ -41,7 +41,11 @@ def unchanged(bank: Bank, key: str) -> dict[str, Any]:
 
 
 def read_around(bank: Bank, names: list[str], change: Callable[[], object]) -> list[str | None]:
-    """Read keys at n1. Shard 1 gets its first query only after `change`, and the others before."""
+    return values_of(answer_around(bank, [get(name) for name in names], [], change))
+
+
+def answer_around(bank: Bank, then: list[Any], compares: list[Any], change: Callable[[], object]) -> Any:
+    """Read at n1. Shard 1 gets its first query only after `change`, and the others before."""
     router, changed = bank.script.process(N1).node.router, Promise()
     read = router.read
 
@@ -56,13 +60,13 @@ def read_around(bank: Bank, names: list[str], change: Callable[[], object]) -> l
         return read(shard, query, *how, **more)
 
     router.read = read_some_late
-    pending = bank.send(N1, [get(name) for name in names])
+    pending = bank.send(N1, then, compares)
     bank.script.run(0.1)
     assert not pending.is_done
     change()
     bank.script.run(0.1)
     changed.resolve(None)
-    return values_of(answer_of(bank, pending))
+    return answer_of(bank, pending)
 
 
 # ---- rounds

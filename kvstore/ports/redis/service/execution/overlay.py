@@ -179,8 +179,8 @@ class Overlay:
         """Raises if a key of database 16 (the HTTP API's keys) is in another shard, or is locked."""
         if self._backend.router.shard_of(key) != self.snapshot.replica.shard:
             raise CommandError(CROSS_SLOT)
-        lock = self.snapshot.machine.intents.locks.get(key)
-        if key in (self._prepared or ()) or (lock is not None and (is_write or lock.is_exclusive)):
+        intents = self.snapshot.machine.intents
+        if key in (self._prepared or ()) or intents.is_blocked((key,), (key,) if is_write else ()):
             raise Stopped(NotRun.LOCKED)
         self.ordinary_keys[key] = None
 

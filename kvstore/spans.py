@@ -1,0 +1,91 @@
+"""Ranges of keys, and sets of them. Nodes and clients must agree on what a transaction's range covers."""
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import zip_longest
+
+from kvstore.errors import InvalidArgument
+from kvstore.reserved import RESERVED, prefix_end
+
+type Span = tuple[bytes, bytes | None]
+"""The keys with start <= key < end in byte order. An end of None means no upper bound."""
+
+
+class Spans:
+    """The keys that lie in any of some spans. Immutable."""
+
+    __slots__ = ("_bounds",)
+
+    def __init__(self, spans: Iterable[Sequence[bytes | None]] = ()) -> None:
+        self._bounds: list[bytes] = []
+        """Starts and ends in turn. The last end is missing if there is no upper bound."""
+        bounds = self._bounds
+        for start, end in sorted(((start or b"", end) for start, end in spans), key=lambda span: span[0]):
+            if len(bounds) % 2:
+                break
+            if end is not None and end <= start:
+                continue
+            if bounds and start <= bounds[-1]:
+                reached = bounds.pop()
+                bounds += () if end is None else (max(reached, end),)
+            else:
+                bounds += (start,) if end is None else (start, end)
+
+    def __bool__(self) -> bool:
+        return bool(self._bounds)
+
+    def __iter__(self) -> Iterator[Span]:
+        return zip_longest(self._bounds[::2], self._bounds[1::2])
+
+    def __contains__(self, key: bytes) -> bool:
+        return bisect_right(self._bounds, key) % 2 == 1
+
+    def overlaps(self, start: bytes, end: bytes | None) -> bool:
+        at = bisect_right(self._bounds, start)
+        if end is not None and end <= start:
+            return False
+        return at % 2 == 1 or (at < len(self._bounds) and (end is None or self._bounds[at] < end))
+
+    def among(self, keys: Iterable[bytes]) -> list[bytes]:
+        return [key for key in keys if key in self] if self._bounds else []
+
+
+def span_of(prefix: bytes = b"", start: bytes = b"", end: bytes = b"") -> Span:
+    """The keys that have the prefix and lie between the bounds. An empty `end` means no bound. If there are
+    no such keys, the span ends where it starts."""
+    low, high = max(prefix, start), min(filter(None, (prefix_end(prefix), end)), default=None)
+    return low, None if high is None else max(low, high)
+
+
+def bounds_after(after: bytes, start: bytes, end: bytes, is_descending: bool) -> tuple[bytes, bytes]:
+    """Return the bounds of what a scan of [start, end) reaches behind `after`. Empty means not given."""
+    if not after:
+        return start, end
+    return (start, min(end or after, after)) if is_descending else (max(start, after + b"\0"), end)
+
+
+def name_of_range(prefix: bytes, start: bytes) -> bytes:
+    """The key that stands for a transaction's range in lines, in errors and among the hot keys."""
+    return prefix or start or b"\x00"
+
+
+def without(start: bytes, end: bytes | None, prefixes: Iterable[bytes]) -> list[Span]:
+    """The parts of the span whose keys have none of the prefixes."""
+    spans: list[Span] = []
+    for prefix in sorted(prefixes):
+        until = prefix if end is None else min(prefix, end)
+        if start < until:
+            spans.append((start, until))
+        start = max(start, prefix_end(prefix) or start)
+    if end is None or start < end:
+        spans.append((start, end))
+    return spans
+
+
+def unreserved(start: bytes, end: bytes | None) -> list[Span]:
+    """What a transaction's range covers. The store changes some of its own keys without regard to locks, so
+    all reserved prefixes are left out. Raises InvalidArgument if nothing else was asked for."""
+    spans = without(start, end, RESERVED)
+    if not spans and start != end:
+        raise InvalidArgument(f"a transaction has no ranges among the store's own keys, like {start!r:.80}")
+    return spans
