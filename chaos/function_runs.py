@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from chaos.history import Operation, Outcome
 from kvstore.client import Item
-from kvstore.client.transactions import OptimisticTxn
+from kvstore.client.optimistic import OptimisticTxn
 from kvstore.errors import Conflict, KvError, NotApplied
 
 

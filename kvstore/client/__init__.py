@@ -21,6 +21,8 @@ The modules:
     aio, blocking            the two clients, and their drivers, which do the I/O that plans ask for
     op, api_calls            build the request of each call and decode its response
     batch, transactions      do the same for several operations at once
+    compares                 the conditions of `commit`
+    optimistic, txn_range    what a transaction has read, and the writes that it holds back
     transport                picks the node for a call, encodes it and retries it
     coalesce                 combines concurrent calls into few requests
     watching, coordination   long-running plans: watches, and the renewal of leases and locks
@@ -102,6 +104,9 @@ if TYPE_CHECKING:
     from kvstore.client.blocking.txn import Transaction
     from kvstore.client.blocking.watch import Watch
     from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resynced
+    from kvstore.client.compares import Compare, when, when_range
+    from kvstore.client.compares import When as When
+    from kvstore.client.compares import WhenRange as WhenRange
     from kvstore.client.live import AsyncLive, Live
     from kvstore.client.queues import HeldItem, QueueInfo, QueueItem
     from kvstore.client.results import (
@@ -116,10 +121,10 @@ if TYPE_CHECKING:
         TouchResult,
     )
     from kvstore.client.schedules import Schedule
-    from kvstore.client.transactions import Committed, Compare, when
-    from kvstore.client.transactions import When as When
+    from kvstore.client.transactions import Committed
     from kvstore.client.typed import AsyncTyped, Typed
     from kvstore.client.typed_json import InvalidValue
+    from kvstore.client.typed_txn import AsyncTypedTransaction, TypedTransaction
 
 __all__ = [
     "ConfirmRequired",
@@ -154,6 +159,7 @@ __all__ = [
     "AsyncQueue",
     "AsyncTransaction",
     "AsyncTyped",
+    "AsyncTypedTransaction",
     "AsyncWatch",
     "Batch",
     "Change",
@@ -206,11 +212,13 @@ __all__ = [
     "Transaction",
     "TxnConflict",
     "Typed",
+    "TypedTransaction",
     "Unavailable",
     "Watch",
     "errors",
     "op",
     "when",
+    "when_range",
 ]
 
 
@@ -243,9 +251,11 @@ _LAZY = {
         "PutResult",
         "TouchResult",
     ),
-    "transactions": ("Committed", "Compare", "When", "when"),
+    "transactions": ("Committed",),
+    "compares": ("Compare", "When", "WhenRange", "when", "when_range"),
     "typed": ("AsyncTyped", "Typed"),
     "typed_json": ("InvalidValue",),
+    "typed_txn": ("AsyncTypedTransaction", "TypedTransaction"),
 }
 """The names that are imported on first use, by module. Inside the `aio` modules the classes have no `Async`
 prefix (`AsyncHeld` is `Held`), except for `AsyncClient`."""

@@ -42,7 +42,7 @@ WRITES: Final = {
     "kv.batch": "use t.put(), t.delete() and t.incr()",
     "kv.txn": _OUTER,
     "kv.transact": _OUTER,
-    "typed.update": "use t.get() and t.put()",
+    "typed.update": "use t.typed(…).update()",
     "queue.put": _ENQUEUE,
     "queue.put_many": _ENQUEUE,
     "queue.take": f"{_BEFORE}, and use t.ack(job)",

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from kvstore.base.signatures import signature_of
 from kvstore.client import arguments, op
+from kvstore.client.compares import Compare
 from kvstore.client.op import Operation, Pending
-from kvstore.client.transactions import Compare
 from kvstore.client.transport import codec
 from kvstore.errors import InvalidArgument
-from kvstore.reserved import RESERVED
+from kvstore.reserved import RESERVED, prefix_end
 
 if TYPE_CHECKING:
     from kvstore.client.base.client import BaseClient
@@ -112,6 +112,9 @@ class Namespace:
     def _compare(self, compare: object) -> object:
         if not isinstance(compare, Compare):
             return compare  # Pass it on unchanged, so that `commit` reports the mistake.
+        if compare.subject == "count":
+            end = prefix_end(self.prefix) if compare.end is None else self.prefix + compare.end
+            return compare._replace(key=self.prefix + compare.key, end=end)
         return compare._replace(key=self.key(compare.key))
 
     def operation[T](self, operation: Operation[T]) -> Operation[T]:

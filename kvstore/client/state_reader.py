@@ -1,11 +1,13 @@
 """Reads keys so that they show the same state as a transaction's earlier reads, in the cheapest way that the
 cluster offers."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple, Protocol
 
 from kvstore.client import op
 from kvstore.client.batch import ShardBatch
+from kvstore.client.compares import Compare
 from kvstore.client.item import Item
 from kvstore.client.transactions import Verdict, attempt
 from kvstore.client.transport.plan import ApiCall, Plan
@@ -20,6 +22,13 @@ class Execute(Protocol):
     """Makes a call within the transaction's deadline."""
 
     def __call__[T](self, call: ApiCall[T]) -> Plan[T]: ...
+
+
+class Earlier(NamedTuple):
+    """What a transaction has read so far."""
+
+    reads: Items
+    conditions: Collection[Compare] = ()
 
 
 class Changed(NamedTuple):
@@ -38,25 +47,40 @@ class StateReader:
         self._as_of: object = None
 
     def read(
-        self, keys: list[bytes], earlier: Items, turn: Turn | None, *, is_logged: bool
+        self,
+        keys: list[bytes],
+        earlier: Earlier,
+        turn: Turn | None,
+        new: Sequence[Compare] = (),
+        *,
+        is_logged: bool,
     ) -> Plan[Items | Changed]:
-        """With `turn`, wait for it first. `is_logged` says that reads by transactions take locks."""
+        """With `turn`, wait for it first. The `new` conditions must hold in that state too. `is_logged` says
+        that reads by transactions take locks."""
+        reads, conditions = earlier.reads, [*earlier.conditions, *new]
         # An absent key may have come and gone between two plain gets.
-        if len(keys) == 1 and not turn and (not earlier or (is_logged and None not in earlier.values())):
+        may_get = not reads or (is_logged and None not in reads.values())
+        if len(keys) == 1 and may_get and not (turn or conditions):
             self._as_of, items = None, (yield from self._getting(keys))
             # What is the same before and after this get was so at its moment too.
-            return items if (yield from self._getting(earlier)) == earlier else Changed()
+            return items if (yield from self._getting(reads)) == reads else Changed()
         gets = [op.get(key) for key in keys]
+        whole = partial(attempt, reads, gets, conditions)
         try:
-            verdict = yield from (
-                self._in_turn(turn, gets, earlier) if turn else self._at_once(gets, earlier)
-            )
+            if turn:
+                verdict = yield from self._in_turn(turn, whole)
+            else:
+                verdict = (yield from self._as_before(gets, earlier, new)) or (
+                    yield from self._execute(whole())
+                )
             items = dict(zip(keys, verdict.done.results, strict=False))
         except TooLarge as error:
             if error.fields.get("limit") != "txn_read_bytes_max":
                 raise
             items = yield from self._getting(keys)
-            verdict = yield from self._execute(attempt({**earlier, **items}, ()))
+            if any(reads.get(key, item) != item for key, item in items.items()):
+                return Changed()
+            verdict = yield from self._execute(attempt({**reads, **items}, (), conditions))
         if not verdict.done:
             return Changed(verdict.failed)
         if verdict.lacks_ttls:
@@ -66,19 +90,21 @@ class StateReader:
         self._as_of = verdict.as_of
         return items
 
-    def _at_once(self, gets: list[op.Operation[Item | None]], earlier: Items) -> Plan[Verdict]:
-        # Without this step, n reads would send n * n / 2 compares.
-        if earlier and self._as_of is not None:
-            verdict = yield from self._execute(attempt(earlier, gets, as_of=self._as_of))
-            if verdict.done:
-                return verdict._replace(as_of=self._as_of)
-        return (yield from self._execute(attempt(earlier, gets)))
+    def _as_before(
+        self, gets: list[op.Operation[Item | None]], earlier: Earlier, new: Sequence[Compare]
+    ) -> Plan[Verdict | None]:
+        """Read at the moment of the earlier reads, if possible. Else n reads send n * n / 2 compares."""
+        read_count = len(earlier.reads) + len(earlier.conditions)
+        if not read_count or self._as_of is None:
+            return None
+        verdict = yield from self._execute(attempt({}, gets, new, as_of=self._as_of, read_count=read_count))
+        return verdict._replace(as_of=self._as_of) if verdict.done else None
 
-    def _in_turn(self, turn: Turn, gets: list[op.Operation[Item | None]], earlier: Items) -> Plan[Verdict]:
+    def _in_turn(self, turn: Turn, request: Callable[..., ApiCall[Verdict]]) -> Plan[Verdict]:
         if turn.asked and turn_key(turn.asked) != turn_key(turn.wanted):
             yield from self._execute(attempt({}, (), turn=turn.give_back()))  # Another node keeps that one.
         while True:
-            verdict = yield from self._execute(attempt(earlier, gets, turn=turn.asking(self._now())))
+            verdict = yield from self._execute(request(turn=turn.asking(self._now())))
             if verdict.turn != "waiting":
                 turn.on_answer(is_held=verdict.turn == "held", has_waited=verdict.has_waited, now=self._now())
                 return verdict

@@ -6,6 +6,7 @@ from __future__ import annotations  # noqa: TID253 - signatures name types that 
 
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.base.forks import now_s
@@ -46,20 +47,53 @@ class _AsyncRows[T](_BaseRows[T], AsyncIterator[tuple[bytes, T]]):
         return self._row_of(await anext(self._scan))
 
 
-class BaseTyped[T, Rows]:
-    _rows_type: Callable[..., Rows]
+class OfType[T]:
+    """Converts between objects of one type and stored values."""
 
-    def __init__(self, kv: Any, kind: type[T]) -> None:
-        self._kv = kv
+    def __init__(self, kind: type[T]) -> None:
         self._codec: JsonCodec[T] = codec_of(kind)
 
     def encode(self, value: T) -> bytes:
-        """Return the JSON of a value, for a transaction, a batch or a queue. Raises InvalidValue."""
+        """Return the JSON of a value, for a batch or a queue. Raises InvalidValue."""
         return self._codec.encode(value)
 
     def decode(self, stored: bytes) -> T:
         """Return the object in the `value` of an item or a change. Raises InvalidValue."""
         return self._codec.decode(stored)
+
+    def _value_of(self, item: Item) -> T:
+        try:
+            return self.decode(item.value)
+        except InvalidValue as error:
+            raise InvalidValue(f"the key {item.key!r} is {error}") from None
+
+    def _changed(
+        self, key: str | bytes, item: Item | None, change: Callable[[T], T], default: T | None
+    ) -> tuple[T, dict[str, Any]]:
+        """Return what `change` makes of the item's value, and the arguments of the put that stores it."""
+        options: dict[str, Any] = {"content_type": JSON}
+        if item is not None:
+            old = self._value_of(item)
+            options["lease"] = item.lease
+            if item.ttl_s is not None:
+                options["ttl"] = max(item.ttl_s, 0.001)
+        elif default is not None:
+            old = self.decode(self.encode(default))  # a copy, because `change` may modify its argument
+        else:
+            raise KeyNotFound(f"there is no key {codec.key_bytes(key)!r} to update: give a default")
+        rewrite = self.encode if item is None else self._codec.rewriter(item.value, old)
+        new = change(old)
+        if new is None:
+            raise InvalidValue(f"the function must return the new {self._codec.name}, and returned None")
+        return new, {"value": rewrite(new), **options}
+
+
+class BaseTyped[T, Rows](OfType[T]):
+    _rows_type: Callable[..., Rows]
+
+    def __init__(self, kv: Any, kind: type[T]) -> None:
+        super().__init__(kind)
+        self._kv = kv
 
     def scan(
         self,
@@ -79,12 +113,6 @@ class BaseTyped[T, Rows]:
         )
         return self._rows_type(scan, self._value_of)
 
-    def _value_of(self, item: Item) -> T:
-        try:
-            return self.decode(item.value)
-        except InvalidValue as error:
-            raise InvalidValue(f"the key {item.key!r} is {error}") from None
-
     def _get(self, key: str | bytes, timeout: Duration | None) -> Steps[T | None]:
         item = yield self._kv.get(key, timeout=timeout)
         return None if item is None else self._value_of(item)
@@ -96,29 +124,16 @@ class BaseTyped[T, Rows]:
     def _update(
         self, key: str | bytes, change: Callable[[T], T], default: T | None, timeout: Duration | None
     ) -> Steps[T]:
-        _check_plain(change, "change")
+        check_plain(change, "change")
         driver = self._kv._root._driver
         guard.check(driver, "typed.update")
         limit_s = driver.limit(timeout)
         deadline = now_s() + limit_s
         while True:
             item = yield self._kv.get(key, timeout=limit_s)
-            options: dict[str, Any] = {"if_revision": item.revision if item else 0}
-            if item is not None:
-                old = self._value_of(item)
-                options["lease"] = item.lease
-                if item.ttl_s is not None:
-                    options["ttl"] = max(item.ttl_s, 0.001)
-            elif default is not None:
-                old = self.decode(self.encode(default))  # a copy, because `change` may modify its argument
-            else:
-                raise KeyNotFound(f"there is no key {codec.key_bytes(key)!r} to update: give a default")
-            rewrite = self.encode if item is None else self._codec.rewriter(item.value, old)
-            new = guard.in_update(driver, change, old)
-            if new is None:
-                raise InvalidValue(f"the function must return the new {self._codec.name}, and returned None")
+            new, put = self._changed(key, item, partial(guard.in_update, driver, change), default)
             try:
-                yield self._kv.put(key, rewrite(new), content_type=JSON, timeout=limit_s, **options)
+                yield self._kv.put(key, **put, if_revision=item.revision if item else 0, timeout=limit_s)
             except Conflict:
                 if now_s() >= deadline:
                     raise
@@ -129,7 +144,7 @@ class BaseTyped[T, Rows]:
         self, key: str | bytes, default: T | None, on_change: Callable[[T], object] | None
     ) -> tuple[Any, ...]:
         if on_change is not None:
-            _check_plain(on_change, "on_change")
+            check_plain(on_change, "on_change")
         if default is not None:
             self.encode(default)
         return self._kv, codec.key_bytes(key), self._codec, default, on_change
@@ -240,6 +255,6 @@ class AsyncTyped[T](BaseTyped[T, AsyncIterator[tuple[bytes, T]]]):
         return AsyncLive(*self._live_arguments(key, default, on_change))
 
 
-def _check_plain(function: object, name: str) -> None:
+def check_plain(function: object, name: str) -> None:
     if not callable(function) or inspect.iscoroutinefunction(function):
         raise TypeError(f"{name} must be a plain function, without async; got {function!r:.80}")

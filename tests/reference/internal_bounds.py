@@ -50,6 +50,7 @@ cli.output: CELL_WIDTH_MAX
 cli.processes.process_group: KILLED_S_MAX
 cli.shell.suggestions: PAGES_MAX
 client.base.driver: LAPSED_MAX
+client.base.txn: RANGE_TRIES_MAX
 client.base.worker: CONCURRENCY_MAX
 client.queues: DELAY_S_MAX DELIVERIES_MAX ERROR_BYTES_MAX ITEMS_MAX TTL_S_MAX
 client.aio.coalesce: UNROUTED_MAX
@@ -234,6 +235,7 @@ store.standby.queries: LEASES_MAX
 store.txn.apply: GROUP_MAX
 store.txn.intents: KEPT_BYTES_MAX
 store.txn.ops: AHEAD_MS_MAX PAUSE_MS_MAX
+store.txn.ranges: QUERY_WORK_MAX
 store.write_batch: FETCHED_KEYS_MAX FETCHED_BYTES_MAX PAGE_RECORDS_MAX PAGE_BYTES_MAX
 base.tls.transport: RECORD_BYTES_MAX
 raft.progress: WINDOW_BYTES_MIN

@@ -97,7 +97,11 @@ GROUPS = {
         ),
     ),
     "Transactions, history and retries": (
-        ("compares and operations of a transaction", "limits.txn_ops_max", TOO_LARGE),
+        (
+            "compares and operations of a transaction. A key that its function reads or scans is a compare",
+            "limits.txn_ops_max",
+            TOO_LARGE,
+        ),
         ("the body of a transaction", "limits.txn_bytes_max", TOO_LARGE),
         ("shards of a transaction", "limits.txn_shards_max", TOO_LARGE),
         ("values that a transaction reads in one shard", "store.txn.apply:READ_BYTES_MAX", TOO_LARGE),

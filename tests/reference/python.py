@@ -34,9 +34,12 @@ GROUPS = {
     "Results": (client, "Item Scan PutResult DeleteResult IncrResult TouchResult"),
     "Batches and transactions": (
         client,
-        "Batch Pending op when When Compare Committed Transaction AsyncTransaction",
+        "Batch Pending op when When when_range WhenRange Compare Committed Transaction AsyncTransaction",
     ),
-    "Typed values": (client, "Typed AsyncTyped Live AsyncLive InvalidValue"),
+    "Typed values": (
+        client,
+        "Typed AsyncTyped TypedTransaction AsyncTypedTransaction Live AsyncLive InvalidValue",
+    ),
     "Watches": (client, "Watch AsyncWatch Change Put Delete Expire Progress Resynced"),
     "Leases, locks and elections": (
         client,

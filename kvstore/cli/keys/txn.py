@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore.base.encoding.api import check_ordered_bytes
 from kvstore.cli import exit_codes, output
 from kvstore.cli.arguments import content_of, value_of
 from kvstore.cli.command import Command
@@ -16,11 +17,13 @@ from kvstore.cli.failures import READ_BACK, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.keys.kv import item_fields, key_of
 from kvstore.client import op
+from kvstore.client.compares import Compare, when
 from kvstore.client.item import Item
 from kvstore.client.op import Operation
 from kvstore.client.results import DeleteResult, IncrResult, PutResult
-from kvstore.client.transactions import Committed, Compare, when
+from kvstore.client.transactions import Committed
 from kvstore.errors import InvalidArgument
+from kvstore.spans import span_of
 
 if TYPE_CHECKING:
     from kvstore.base.encoding.txn_bodies import Test, TxnOp
@@ -28,7 +31,7 @@ if TYPE_CHECKING:
 type _Parts = tuple[list[Compare], list[Operation[Any]], list[Operation[Any]]]
 
 _COMPARE = re.compile(
-    r"(?P<key>.+?)\.(?P<subject>value|revision|create_revision|version)\s*"
+    r"(?P<key>.+?)\.(?P<subject>value|bytes|number|count|revision|create_revision|version)\s*"
     r"(?P<relation>==|!=|<=|>=|=|<|>)\s?(?P<operand>.*)",
     re.DOTALL,
 )
@@ -36,7 +39,7 @@ _COMPARE = re.compile(
 followed by a relation. Everything after the relation is the operand."""
 _PRESENCE = re.compile(r"(?P<key>.*\S)\s+(?P<what>absent|exists)", re.DOTALL)
 _RELATIONS = {"==": "eq", "=": "eq", "!=": "ne", "<": "lt", "<=": "le", ">": "gt", ">=": "ge"}
-_NUMBERS = ("revision", "create_revision", "version")
+_NUMBERS = ("number", "count", "revision", "create_revision", "version")
 
 
 @click.command(cls=Command, is_write=True, if_unknown=READ_BACK)
@@ -57,6 +60,9 @@ def txn(
     \b
     COMPARE is one of
       KEY.value == TEXT     also = != < <= > >=; for an absent key only != holds
+      KEY.number >= 30      the value as a whole number; an absent key has 0
+      KEY.bytes >= 30       like .value, which refuses to order by TEXT that looks like a number
+      PREFIX.count < 4      the number of keys that begin with PREFIX
       KEY.revision == 7     also .version and .create_revision; an absent key has 0
       KEY absent            KEY exists
     KEY ends at the first match from the left. TEXT is everything after the relation and one space, except
@@ -64,8 +70,8 @@ def txn(
 
     \b
     OP is one of
-      put KEY VALUE [--ttl 30s] [--lease ID]      del KEY
-      get KEY                                     incr KEY [BY] [--ttl 30s]
+      put KEY VALUE [--ttl 30s] [--lease ID]           del KEY
+      incr KEY [BY] [--min N] [--max N] [--ttl 30s]    get KEY
     with quotes as in a shell. VALUE may be - or @FILE, as in `kvctl put`.
 
     \b
@@ -112,17 +118,23 @@ def _compare(text: str, where: str) -> Compare:
         presence = _PRESENCE.fullmatch(text)
         if presence is None:
             raise click.UsageError(
-                f"{where}: expected KEY.value == TEXT, KEY.revision == N, KEY absent or KEY exists"
+                f"{where}: expected KEY.value == TEXT, KEY.number >= N, KEY.revision == N, PREFIX.count < N, "
+                "KEY absent or KEY exists"
             )
         about = when(key_of(presence["key"]))
         return about.absent() if presence["what"] == "absent" else about.exists()
-    operand: int | bytes = key_of(found["operand"])
-    if found["subject"] in _NUMBERS:
-        try:
-            operand = int(found["operand"])
-        except ValueError:
-            raise click.UsageError(f"{where}: expected a number after {found['relation']}") from None
-    return Compare(key_of(found["key"]), found["subject"], _RELATIONS[found["relation"]], operand)
+    key, subject, relation = key_of(found["key"]), found["subject"], _RELATIONS[found["relation"]]
+    if subject not in _NUMBERS:
+        operand = key_of(found["operand"])
+        if subject == "value" and relation not in ("eq", "ne"):
+            check_ordered_bytes(operand, f"{where}: KEY.value", "KEY.number", "KEY.bytes")
+        return Compare(key, subject, relation, operand)
+    try:
+        number = int(found["operand"])
+    except ValueError:
+        raise click.UsageError(f"{where}: expected a whole number after {found['relation']}") from None
+    start, end = span_of(key) if subject == "count" else (key, None)
+    return Compare(start, subject, relation, number, end)
 
 
 def _op(text: str, where: str, value: Callable[[str], bytes]) -> Operation[Any]:
@@ -131,7 +143,7 @@ def _op(text: str, where: str, value: Callable[[str], bytes]) -> Operation[Any]:
     except ValueError, IndexError:
         raise click.UsageError(
             f"{where}: expected put KEY VALUE [--ttl D] [--lease ID], get KEY, del KEY or incr KEY [BY] "
-            "[--ttl D], with quotes around words that contain spaces"
+            "[--min N] [--max N] [--ttl D], with quotes around words that contain spaces"
         ) from None
 
 
@@ -139,25 +151,30 @@ def _op_of_words(words: list[str], value_of: Callable[[str], bytes]) -> Operatio
     """Parses the words of one --then or --else. Raises ValueError or IndexError if they are invalid."""
     match words:
         case ["put", key, value, *options]:
-            given = dict(zip(options[::2], options[1::2], strict=True))
-            if 2 * len(given) < len(options):
-                raise ValueError("repeated option")
-            ttl, lease = given.pop("--ttl", None), given.pop("--lease", None)
-            if given:
-                raise ValueError("unknown option")
-            ttl_s = None if ttl is None else DURATION.convert(ttl, None, None)
-            return op.put(key_of(key), value_of(value), ttl=ttl_s, lease=lease)
+            ttl, lease = _options(options, "--ttl", "--lease")
+            return op.put(key_of(key), value_of(value), ttl=_seconds(ttl), lease=lease)
         case ["get", key]:
             return op.get(key_of(key))
         case ["del" | "delete", key]:
             return op.delete(key_of(key))
-        case ["incr", key, *by, "--ttl", duration] if len(by) <= 1:
-            return op.incr(key_of(key), int(by[0]) if by else 1, ttl=DURATION.convert(duration, None, None))
-        case ["incr", key]:
-            return op.incr(key_of(key))
-        case ["incr", key, by]:
-            return op.incr(key_of(key), int(by))
+        case ["incr", key, *options]:
+            by = int(options.pop(0)) if len(options) % 2 else 1
+            ttl, *bounds = _options(options, "--ttl", "--min", "--max")
+            low, high = (None if each is None else int(each) for each in bounds)
+            return op.incr(key_of(key), by, min=low, max=high, ttl=_seconds(ttl))
     raise ValueError("no operation")
+
+
+def _options(words: list[str], *names: str) -> list[str | None]:
+    """The value of each named option. Raises ValueError for other words."""
+    given = dict(zip(words[::2], words[1::2], strict=True))
+    if 2 * len(given) < len(words) or not given.keys() <= {*names}:
+        raise ValueError("repeated or unknown option")
+    return [given.get(name) for name in names]
+
+
+def _seconds(duration: str | None) -> float | None:
+    return None if duration is None else DURATION.convert(duration, None, None)
 
 
 def _of_document(content: bytes) -> _Parts:
@@ -189,7 +206,9 @@ def _document_compare(test: Test) -> Compare:
     if test.field == "lease":
         operand = operand.decode() if isinstance(operand, bytes) else ""
     assert operand is not None
-    return Compare(test.key, test.field, test.operator, operand)
+    key, end = test.span or (test.key, None)
+    # The parser has refused what `value` refuses.
+    return Compare(key, "bytes" if test.field == "value" else test.field, test.operator, operand, end)
 
 
 def _document_op(parsed: TxnOp, where: str) -> Operation[Any]:

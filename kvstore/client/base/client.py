@@ -21,12 +21,13 @@ if TYPE_CHECKING:
     from kvstore.client.base.lock import BaseLock
     from kvstore.client.base.watch import BaseWatch
     from kvstore.client.batch import Batch
+    from kvstore.client.compares import Compare
     from kvstore.client.namespace import Namespace
     from kvstore.client.op import Operation
     from kvstore.client.queues import QueueInfo
     from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult, TouchResult
     from kvstore.client.schedules import Schedule
-    from kvstore.client.transactions import Committed, Compare
+    from kvstore.client.transactions import Committed
     from kvstore.client.transport.plan import ApiCall
     from kvstore.client.transport.trust import Trust
 

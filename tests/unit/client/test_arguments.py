@@ -8,7 +8,8 @@ import pytest
 from kvstore.client import Client, api_calls, arguments, op, when
 from kvstore.client.batch import Batch
 from kvstore.client.coordination import ClaimOptions, ClaimQueue, grant, lease_info
-from kvstore.client.transactions import OptimisticTxn, commit
+from kvstore.client.optimistic import OptimisticTxn
+from kvstore.client.transactions import commit
 from kvstore.client.transport.plan import LAST_ATTEMPT_S_MIN, time_limit_s
 from kvstore.client.watching import optional_seconds, watched
 from kvstore.errors import InvalidArgument

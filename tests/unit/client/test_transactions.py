@@ -7,8 +7,9 @@ import pytest
 
 from kvstore.client import Conflict, InvalidArgument, NotANumber, TxnConflict, Unavailable, op, when
 from kvstore.client.item import Item
+from kvstore.client.optimistic import OptimisticTxn
 from kvstore.client.results import IncrResult, PutResult
-from kvstore.client.transactions import Committed, OptimisticTxn, Runs, attempt, commit, read_all
+from kvstore.client.transactions import Committed, Runs, attempt, commit, read_all
 from kvstore.client.transport.plan import Kind
 from kvstore.client.turn import Turn
 from tests.support.client_script import Script, known_core

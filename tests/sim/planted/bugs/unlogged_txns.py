@@ -5,6 +5,7 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.client.base.txn import BaseTransaction
+from kvstore.client.state_reader import Earlier
 from kvstore.node.txn import unlogged
 from kvstore.node.txn.outcome import CommittedTxn
 from kvstore.node.txn.unlogged import UnloggedTxns
@@ -68,7 +69,7 @@ def round_passes_prepared_writers() -> Iterator[None]:
 
 @planted(0, "a function's read does not check its earlier reads", aim=PURSES)
 def read_ignores_earlier_reads() -> Iterator[None]:
-    with patch.object(BaseTransaction, "_binding_reads", {}):
+    with patch.object(BaseTransaction, "_binding_reads", Earlier({})):
         yield
 
 
