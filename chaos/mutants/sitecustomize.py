@@ -178,6 +178,14 @@ def refused_writes_are_sent() -> None:
     replace(WriteQueues, "_refuse", refuse_and_log)
 
 
+def ranges_are_not_locked() -> None:
+    """A prepared transaction neither locks the ranges that it has counted, nor is held up by inserts."""
+    from kvstore.store.txn.intents import Intents
+
+    replace(Intents, "_join_spans", lambda self: None)
+    replace(Intents, "is_written_within", lambda self, spans: False)
+
+
 MUTANTS: dict[str, Callable[[], None]] = {
     "reads-without-quorum": reads_without_quorum,
     "reads-anywhere": reads_anywhere,
@@ -190,6 +198,7 @@ MUTANTS: dict[str, Callable[[], None]] = {
     "holds-do-not-exclude": holds_do_not_exclude,
     "slots-are-not-compared": slots_are_not_compared,
     "refused-writes-are-sent": refused_writes_are_sent,
+    "ranges-are-not-locked": ranges_are_not_locked,
     "states-differ": states_differ,
     "syncs-do-nothing": syncs_do_nothing,
 }

@@ -26,6 +26,7 @@ BUGS = [
     ("local", "holds-do-not-exclude", "kill-leader", "jobs", "2-5"),
     ("local", "slots-are-not-compared", "kill-leader", "schedules", "2-5"),
     ("local", "refused-writes-are-sent", "kill-leader", "burst", "2-5"),
+    ("local", "ranges-are-not-locked", "kill-leader", "seats", "2-5"),
     ("hosts", "reads-without-quorum", "cut-leader", "register", "3-5"),
     ("hosts", "acknowledged-by-one", "cut-leader", "mixed", "3-5"),
     ("hosts", "retries-run-again", "partition,flap", "counter", "2-5"),
@@ -33,7 +34,7 @@ BUGS = [
     ("compose", "reads-anywhere", "pause,unplug", "register", "2-5"),
     ("compose", "acknowledged-by-one", "isolate", "mixed", "3-5"),
 ]
-SIGNS = {"jobs": "has two holders", "schedules": "was put twice"}
+SIGNS = {"jobs": "has two holders", "schedules": "was put twice", "seats": "write skew"}
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 

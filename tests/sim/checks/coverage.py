@@ -169,6 +169,8 @@ STATES = (
     "turn forwarded",
     "turn abandoned",
     "function's run void",
+    "range read",
+    "range locked",
     "feature level raised",
     "a node joined",
     "a node removed",

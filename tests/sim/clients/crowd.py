@@ -25,6 +25,7 @@ from tests.sim.clients.probers import Prober
 from tests.sim.clients.purse_clients import purse_clients
 from tests.sim.clients.queue_clients import QueueClient
 from tests.sim.clients.scan_clients import bank_clients
+from tests.sim.clients.seat_clients import seat_clients
 from tests.sim.clients.stale_clients import StaleClient
 from tests.sim.clients.tally_clients import TallyClient
 from tests.sim.clients.txn_clients import Accounts, TxnClient
@@ -253,6 +254,12 @@ def purses(stage: Stage) -> Sequence[Caller]:
     return () if stage.omits(rng, 0.4) else purse_clients(stage.cluster, 160, stage.history, rng)
 
 
+def seats(stage: Stage) -> Sequence[Caller]:
+    """Real clients that count a range, and book while it has room."""
+    rng = stage.rng_of("seats")
+    return () if stage.omits(rng, 0.5) else seat_clients(stage.cluster, 170, rng)
+
+
 def probers(stage: Stage) -> Sequence[Caller]:
     """A reader and a writer for each node, active only around faults (`probers.py`)."""
     cluster = stage.cluster
@@ -279,6 +286,7 @@ KINDS: tuple[Callable[[Stage], Sequence[Caller]], ...] = (
     stale_readers,
     scans,
     purses,
+    seats,
 )
 
 

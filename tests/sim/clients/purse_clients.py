@@ -2,11 +2,9 @@
 
 An empty purse is deleted, so keys come and go. Beside that, one client puts two keys one after the other.
 All that a function has seen goes into the history (`chaos/function_runs.py`), even if its run is void.
-
-The clients act together and then rest, so that few requests give much contention.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from random import Random
 from typing import Any
@@ -15,20 +13,17 @@ from chaos.function_runs import FunctionRun, outcome_of
 from chaos.history import History, Operation, Outcome
 from kvstore.client import op
 from kvstore.client.blocking.txn import Transaction
-from kvstore.errors import Conflict, InvalidArgument, KvError, Unsupported
+from kvstore.errors import Conflict, KvError, Unsupported
 from tests.sim.clients.caller import Caller
+from tests.sim.clients.real_clients import RealClient, Step
 from tests.sim.clients.txn_clients import Accounts
 from tests.sim.world import threads
 from tests.sim.world.cluster import SimCluster
-from tests.sim.world.txn_driver import TxnDriver
 
 COINS = 2
 ORDERED = ["ordered4", "ordered0"]
 """In different shards, if there are several."""
 CLIENT_COUNT = 4
-STEPS = 2
-"""The calls of each client between two rests."""
-REST_S = (0.5, 2.0)
 STALL_S = 1.3
 """Longer than a turn lasts."""
 
@@ -48,7 +43,7 @@ class _ChangeOfMindError(Exception):
     """A function gives up after its reads."""
 
 
-class PurseClient(Caller):
+class PurseClient(RealClient):
     def __init__(
         self,
         cluster: SimCluster,
@@ -62,58 +57,16 @@ class PurseClient(Caller):
         self.history, self.purses = history, purses
         self.minted = minted
         """The first purse of each set that is known to have its coins."""
-        self.crowd: Sequence[PurseClient] = ()
-        """The clients that this one sets to work."""
-        names = cluster.config.node_ids()
-        # Every second client ignores the routes, and so asks nodes that do not keep its turns.
-        self.driver = TxnDriver(cluster, rng, via=rng.sample(names, len(names)) if number % 2 else ())
-        self.driver.lost_share = 0.15
-        self._is_working = False
-        self._write_count = 0
-        self._wrong: list[str] = []
 
-    def start(self) -> None:
-        if self.crowd:
-            super().start()
-
-    def ask_next(self) -> None:
-        cluster = self.cluster
-        if self.world.now >= max(cluster.singly_until, cluster.patient_until):
-            steps = self.rng.choice(
-                (
-                    (PurseClient._move, PurseClient._move, PurseClient._move, PurseClient._audit),
-                    (PurseClient._move, PurseClient._move, PurseClient._audit, PurseClient._count),
-                    (PurseClient._move, PurseClient._count, PurseClient._count, PurseClient._audit),
-                    (PurseClient._put_in_order, PurseClient._read_order, PurseClient._read_order),
-                )
+    def draw_steps(self) -> Sequence[Step]:
+        return self.rng.choice(
+            (
+                (PurseClient._move, PurseClient._move, PurseClient._move, PurseClient._audit),
+                (PurseClient._move, PurseClient._move, PurseClient._audit, PurseClient._count),
+                (PurseClient._move, PurseClient._count, PurseClient._count, PurseClient._audit),
+                (PurseClient._put_in_order, PurseClient._read_order, PurseClient._read_order),
             )
-            for client, step in zip(self.rng.sample(self.crowd, len(steps)), steps, strict=True):
-                client.work(step)
-        self.world.after(self.rng.uniform(*REST_S), self._next)
-
-    def work(self, step: Callable[[PurseClient], None]) -> None:
-        def run() -> None:
-            for _ in range(STEPS):
-                threads.sleep(self.rng.uniform(0, 0.02))
-                if self.is_stopped or self.may_only_read():
-                    break
-                try:
-                    step(self)
-                except (InvalidArgument, Unsupported) as error:
-                    self._wrong.append(f"a valid call is refused: {error!r}")
-                except KvError:
-                    break
-            self._is_working = False
-
-        if not self._is_working:
-            self._is_working = True
-            self.driver.program.spawn(run)
-
-    def end_threads(self) -> None:
-        self.driver.program.kill()
-
-    def check(self) -> list[str]:
-        return self._wrong
+        )
 
     # ---- operations ------------------------------------------------------------------------------
 
@@ -147,19 +100,33 @@ class PurseClient(Caller):
         self.driver.transact(lambda txn: self._look(txn, names))
 
     def _look(self, txn: Transaction, names: list[str]) -> FunctionRun:
-        """Read all purses, at once or one by one."""
+        """Read all purses, at once, by a scan or one by one."""
         run, is_minted = FunctionRun(self), names[0] in self.minted
         with run.reading(names):
             try:
-                if self.rng.random() < 0.4:
+                if (draw := self.rng.random()) < 0.3:
                     run.note(names, txn.get_all(*names))
+                elif draw < 0.55:
+                    self._scan(txn, run, names)
                 for name in self.rng.sample(names, len(names)):
-                    run.note([name], [txn.get(name)])
+                    if name not in run.seen:
+                        run.note([name], [txn.get(name)])
             except Conflict:
                 self.cluster.states["function's run void"] += 1
                 raise
         self._check_coins("a function sees", run, is_minted)
         return run
+
+    def _scan(self, txn: Transaction, run: FunctionRun, names: list[str]) -> None:
+        """A scan also says that the purses between its rows are absent."""
+        limit, reverse = self.rng.choice((None, None, 1)), self.rng.random() < 0.5
+        with suppress(Unsupported):  # below feature level 10
+            rows = txn.scan(prefix=names[0][:-1], limit=limit, reverse=reverse)
+            passed, found = sorted(names, reverse=reverse), {row.key.decode(): row for row in rows}
+            if len(rows) == limit:
+                passed = passed[: passed.index(rows[-1].key.decode()) + 1]
+            run.note(passed, [found.get(name) for name in passed])
+            self.cluster.states["range read"] += 1
 
     def _count(self) -> None:
         names = self.purses.names
@@ -192,11 +159,6 @@ class PurseClient(Caller):
         with run.reading(keys):
             run.note(keys, self.driver.get_all(*keys))
         return run
-
-    def _mark(self) -> str:
-        """Makes a value unique, so that the history shows which write it is from."""
-        self._write_count += 1
-        return f"{self.number}-{self._write_count}"
 
     # ---- the history -----------------------------------------------------------------------------
 

@@ -43,6 +43,7 @@ from tests.sim.checks.invariants import ClusterInvariants
 from tests.sim.checks.membership import unmet_placements
 from tests.sim.checks.pace import DRIFT_MAX
 from tests.sim.checks.promises import watch_promises
+from tests.sim.checks.range_locks import checking_range_locks
 from tests.sim.checks.swallowed import noting_swallowed
 from tests.sim.checks.txn_paths import counting_txn_paths
 from tests.sim.checks.zones import exposed_shards
@@ -279,6 +280,7 @@ class Scenario:
                 blocks_of_seed(self.seed),
                 virtual_transactions(self.world),
                 counting_txn_paths(self.states.counts),
+                checking_range_locks(self.states.counts, self.failures),
                 slices if self.may_apply_slowly else nullcontext(),
                 values_in_heads if self.keeps_values_in_heads else large_values_of_seed(self.seed),
             ):

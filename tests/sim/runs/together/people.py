@@ -13,6 +13,7 @@ from tests.sim.clients.purse_clients import purse_clients
 from tests.sim.clients.queue_clients import QueueClient
 from tests.sim.clients.redis_clients import RegisterClient
 from tests.sim.clients.scan_clients import bank_clients
+from tests.sim.clients.seat_clients import seat_clients
 from tests.sim.clients.stale_clients import StaleClient
 from tests.sim.runs.together.part import Part
 from tests.sim.runs.together.work import verify
@@ -64,7 +65,7 @@ class Scans(Clients):
 
 class Transactions(Clients):
     def gather(self, history: History) -> list[Caller]:
-        return purse_clients(self.cluster, 160, history, self.rng)
+        return purse_clients(self.cluster, 160, history, self.rng) + seat_clients(self.cluster, 170, self.rng)
 
 
 class Stop(Part):
