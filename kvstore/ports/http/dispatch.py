@@ -10,7 +10,15 @@ from multidict import istr
 from kvstore import __version__
 from kvstore.base.encoding import api
 from kvstore.base.http.messages import JSON, Headers, Request, Response
-from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound, OutcomeUnknown, WrongRoute
+from kvstore.errors import (
+    Denied,
+    InvalidArgument,
+    KvError,
+    MethodNotAllowed,
+    NotFound,
+    OutcomeUnknown,
+    WrongRoute,
+)
 from kvstore.ports.http import (
     backup,
     batch,
@@ -68,6 +76,7 @@ _SUBJECTS: Final = (
 _REQUEST_ID: Final = istr("KV-Request-Id")
 _CLUSTER: Final = istr("KV-Cluster")
 _ORIGIN: Final = istr("Origin")
+_CONDITIONS: Final = ("If-Match", "If-None-Match", "If-Modified-Since", "If-Unmodified-Since", "If-Range")
 _PROBES: Final = ("/livez", "/readyz")
 _KEY_PREFIX: Final = "/v1/kv/"
 _HOT: Final = {"GET": kv.get, "PUT": kv.put, "DELETE": kv.delete, "HEAD": kv.get}
@@ -124,6 +133,10 @@ class Api:
                 {each.name for each in route.parameters},
                 {each.name for each in route.parameters if each.is_repeatable},
             )
+            for route in self.routes
+        }
+        self._unhonoured = {
+            route.name: [istr(name) for name in _CONDITIONS if name not in route.headers]
             for route in self.routes
         }
         names = [route.name for route in self.routes]
@@ -228,6 +241,7 @@ class Api:
                 exchange.route = handler.__name__
                 if exchange.caller is not UNRESTRICTED:
                     self.service.backend.guard.admit(exchange.caller)
+                self._check_conditions(exchange)
                 handler(exchange, key)
             else:
                 self._route(exchange)
@@ -288,6 +302,7 @@ class Api:
                     raise
         if route.grant != PUBLIC and exchange.caller is not UNRESTRICTED:
             self.service.backend.guard.admit(exchange.caller, route.grant)
+        self._check_conditions(exchange)
         if query_text:
             exchange.query = api.parse_query(query_text, *self._parameters[route.name])
             exchange.wants_redirect = api.flag_of(exchange.query, "redirect")
@@ -296,6 +311,13 @@ class Api:
         work = _audited(route, exchange, arguments) if route.audit else route.handler(exchange, *arguments)
         if work is not None:
             exchange.answer_by(work)
+
+    def _check_conditions(self, exchange: Exchange) -> None:
+        """Refuse a conditional header that the route does not declare, because its caller relies on it."""
+        headers = exchange.request.headers
+        for name in self._unhonoured[exchange.route]:
+            if name in headers:
+                raise InvalidArgument(f"{name} is not for this route, which would ignore the condition")
 
     def _route_of(self, method: str, target: str) -> Route | None:
         found = self._match(api.origin_form(target).partition("?")[0])

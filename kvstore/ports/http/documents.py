@@ -11,7 +11,7 @@ from kvstore.base.http.messages import JSON, MSGPACK, Response
 from kvstore.ports.http.answers import respond_in_pieces
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import Deleted
-from kvstore.ports.http.kv import add_conditions
+from kvstore.ports.http.kv import add_conditions, has_revision
 from kvstore.ports.http.routes import IDENTITY, Route, Routes
 from kvstore.reserved import RESERVED
 from kvstore.rules.documents import depth_of
@@ -44,11 +44,20 @@ def document_routes(kind: DocumentKind[Any], schema: Any, name_prefix: str) -> l
         head = (MSGPACK if is_msgpack else JSON) + exchange.head()
         await respond_in_pieces(exchange, head, _listing(kind, found, is_msgpack))
 
-    @read(item, name=name, answers={200: ("", schema)}, errors=(404, *_READ_ERRORS))
+    @read(
+        item,
+        name=name,
+        headers=("If-None-Match",),  # A browser sends it by itself, because the answer has an ETag.
+        answers={200: ("", schema), 304: ("The caller already has this revision.", None)},
+        errors=(404, *_READ_ERRORS),
+    )
     async def get(documents: Documents[Any], exchange: Exchange, name: str) -> None:
         """Read the {one} with this name."""
         document = await documents.get(exchange, percent_decoded(name, "the name"))
-        _respond(kind, exchange, document, exchange.head())
+        if has_revision(exchange.request.headers, document.revision):
+            exchange.respond(Response(304, revision_head(document.revision) + exchange.head()))
+        else:
+            _respond(kind, exchange, document, exchange.head())
 
     stored = {200: (f"The {one} as it is stored.", schema)}
 
@@ -64,7 +73,7 @@ def document_routes(kind: DocumentKind[Any], schema: Any, name_prefix: str) -> l
     async def put(documents: Documents[Any], exchange: Exchange, name: str) -> None:
         """Create or replace the {one}. All nodes use the new version within a second."""
         body, media = exchange.request.body, exchange.request.headers.get("Content-Type", "")
-        decoded, conditions = percent_decoded(name, "the name"), _conditions(exchange, is_put=True)
+        decoded, conditions = percent_decoded(name, "the name"), _conditions(exchange)
         document, done = await documents.put(exchange, decoded, body, media, conditions)
         exchange.act.note(state=kind.state_of(kind.as_written(msgspec.json.decode(document.value))))
         _respond(
@@ -81,7 +90,7 @@ def document_routes(kind: DocumentKind[Any], schema: Any, name_prefix: str) -> l
     )
     async def delete(documents: Documents[Any], exchange: Exchange, name: str) -> None:
         """Delete the {one}."""
-        decoded, conditions = percent_decoded(name, "the name"), _conditions(exchange, is_put=False)
+        decoded, conditions = percent_decoded(name, "the name"), _conditions(exchange)
         done = await documents.delete(exchange, decoded, conditions)
         content = Deleted(deleted=done.deleted, revision=done.revision)
         exchange.reply(content, 200, REPLAYED if done.replayed else b"", done.clock_ms)
@@ -93,9 +102,9 @@ def revision_head(revision: int) -> bytes:
     return b'ETag: "%d"\r\nKV-Revision: %d\r\n' % (revision, revision)
 
 
-def _conditions(exchange: Exchange, *, is_put: bool) -> PutOptions:
+def _conditions(exchange: Exchange) -> PutOptions:
     conditions: PutOptions = {}
-    add_conditions(exchange.request.headers, conditions, is_put=is_put)
+    add_conditions(exchange.request.headers, conditions)
     return conditions
 
 

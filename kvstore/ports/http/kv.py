@@ -118,7 +118,7 @@ def put(exchange: Exchange, encoded_key: str) -> None:
             options["ttl_ms"] = ttl_ms_of(exchange, ttl, "query parameter 'ttl'")
     if (content_type := content_type_of(request.headers)) is not None:
         options["content_type"] = content_type
-    add_conditions(request.headers, options, is_put=True)
+    add_conditions(request.headers, options)
     if "marker" in query:
         exchange.answer_by(_fill(exchange, Put(key, request.body, options)))
         return
@@ -140,7 +140,7 @@ def delete(exchange: Exchange, encoded_key: str) -> None:
     """Delete a key."""
     key = api.percent_decoded(encoded_key, "the key")
     options: PutOptions = {"prev": True} if api.flag_of(exchange.query, "prev") else {}
-    add_conditions(exchange.request.headers, options, is_put=False)
+    add_conditions(exchange.request.headers, options)
     exchange.service.keys.write_then(exchange, Delete(key, options), partial(_on_written, exchange))
 
 
@@ -241,7 +241,7 @@ def ttl_ms_of(exchange: Exchange, text: str, where: str) -> int:
     return units.duration_ms(text, where, limits.ttl_ms_min, limits.ttl_ms_max)
 
 
-def add_conditions(headers: Headers, options: PutOptions, *, is_put: bool) -> None:
+def add_conditions(headers: Headers, options: PutOptions) -> None:
     """Add a write's If-Match or If-None-Match to `options`. Raises InvalidArgument."""
     is_none_match = _IF_NONE_MATCH in headers
     if _IF_MATCH in headers:
@@ -253,10 +253,15 @@ def add_conditions(headers: Headers, options: PutOptions, *, is_put: bool) -> No
         else:
             options["if_revision"] = revision
     elif is_none_match:
-        if not is_put:
-            raise InvalidArgument("If-None-Match has no meaning for a delete")
         api.require_absent(api.all_lines(headers, _IF_NONE_MATCH))
         options["if_absent"] = True
+
+
+def has_revision(headers: Headers, revision: int) -> bool:
+    """Whether a read's If-None-Match says that its caller has this revision. Raises InvalidArgument."""
+    if _IF_NONE_MATCH not in headers:
+        return False
+    return api.matches_etag(api.all_lines(headers, _IF_NONE_MATCH), revision, "If-None-Match", weakly=True)
 
 
 async def _fill(exchange: Exchange, op: Put) -> None:
@@ -327,10 +332,8 @@ def _answer_item(exchange: Exchange, item: Item, head: bytes, clock_ms: int) -> 
         tags = api.all_lines(headers, _IF_MATCH)
         if not api.matches_etag(tags, revision, "If-Match", weakly=False):
             raise Conflict(f"the key's revision is {revision}", current_revision=revision)
-    if _IF_NONE_MATCH in headers:
-        tags = api.all_lines(headers, _IF_NONE_MATCH)
-        if api.matches_etag(tags, revision, "If-None-Match", weakly=True):
-            exchange.respond(Response(304, head))
-            return
+    if has_revision(headers, revision):
+        exchange.respond(Response(304, head))
+        return
     media = b"application/octet-stream" if item.content_type is None else item.content_type.encode()
     exchange.respond(Response(200, b"Content-Type: %b\r\n%b" % (media, head), item.value or b""))

@@ -24,6 +24,16 @@ def node() -> ApiNode:
 
 
 @pytest.mark.parametrize(
+    "name", ["If-Match", "If-None-Match", "If-Modified-Since", "If-Unmodified-Since", "If-Range"]
+)
+def test_a_condition_that_a_route_does_not_declare_is_400(node: ApiNode, name: str) -> None:
+    for route in node.api.routes:
+        if name not in route.headers:
+            reply = node.ask(route.method, re.sub(r"\{\w+\}", "1", route.path), headers={name: '"7"'})
+            assert name in node.problem(reply, 400, "invalid-argument")["detail"], route.name
+
+
+@pytest.mark.parametrize(
     "target",
     [
         "/nothing",

@@ -41,6 +41,15 @@ def test_a_list_has_all_pages(kinds, monkeypatch):
     assert node.ask("GET", route, accept="application/msgpack").content == listed
 
 
+@pytest.mark.parametrize("kinds", ["policies", "experiments"])
+def test_a_browser_can_ask_whether_its_copy_is_current(kinds):
+    route, _, document = KINDS[kinds]
+    node = ApiNode()
+    tag = node.ask_json("PUT", f"{route}/d", document).headers["ETag"]
+    assert node.ask("GET", f"{route}/d", if_none_match=tag).status == 304
+    assert node.ask("GET", f"{route}/d", if_none_match='"0"').status == 200
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("accept", "decode"), [("json", json.loads), ("msgpack", msgpack.unpackb)])
 def test_a_long_list_is_sent_in_pieces(accept, decode):
