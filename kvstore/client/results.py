@@ -108,7 +108,7 @@ class DeleteResult:
 @arguments.not_a_plain_value("`value`")
 @dataclass(frozen=True, slots=True)
 class IncrResult:
-    """The result of `incr`."""
+    """The result of `incr`. In an `if` it raises TypeError: test its `value`."""
 
     value: int
     """The counter after the addition."""
@@ -116,6 +116,9 @@ class IncrResult:
     """The shard revision of this write."""
     replayed: bool = False
     """True if an earlier attempt of this call had already been applied."""
+
+    def __bool__(self) -> bool:
+        arguments.no_truth("the result of incr", "test its `value`")
 
 
 @arguments.not_a_plain_value("`touched`")

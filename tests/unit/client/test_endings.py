@@ -113,7 +113,8 @@ def test_results_are_true_if_something_happened(kv):
     assert kv.get("a")
     assert kv.delete("b")
     assert not kv.delete("b")
-    assert kv.incr("zero", 0)
+    with pytest.raises(TypeError, match="test its `value`"):
+        bool(kv.incr("zero", 0))
 
 
 def test_what_is_no_answer_is_refused_in_an_if(kv):
