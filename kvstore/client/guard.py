@@ -38,6 +38,7 @@ WRITES: Final = {
     "kv.incr": "use t.incr()",
     "kv.touch": "use t.get(), and t.put() with a ttl",
     "kv.delete_range": _DELETE_EACH,
+    "kv.delete_all": _DELETE_EACH,
     "kv.commit": "use t.get(), t.put(), t.delete() and t.incr()",
     "kv.batch": "use t.put(), t.delete() and t.incr()",
     "kv.txn": _OUTER,

@@ -116,7 +116,7 @@ def _holds(place: Path, shards: int, backups: list[Path]) -> bool:
             # Read by a scan, because one transaction spans at most 64 shards.
             balances = [int(item.value) for item in client.scan()]
             right += (len(balances), sum(balances)) == (ACCOUNTS, ACCOUNTS * OPENING)
-            client.delete_range("")
+            client.delete_all()
     print(f"restored into {shards} shards: the sum holds in {right} of {len(backups)}")
     return right == len(backups)
 

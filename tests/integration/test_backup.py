@@ -47,7 +47,7 @@ def test_backups_under_transfers_keep_the_sum_in_any_number_of_shards(tmp_path: 
             for backup in backups:
                 done(cluster, "backup", "restore", backup)
                 assert balance(client, ACCOUNTS) == ACCOUNTS * OPENING
-                client.delete_range("")
+                client.delete_all()
 
 
 @pytest.mark.slow

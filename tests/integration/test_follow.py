@@ -68,7 +68,7 @@ def test_a_moment_has_everything_that_was_written_since_the_full_backup(tmp_path
                     pass
                 old.wait_until(lambda: kv.get("expired") is None, 60, "the key has not expired")
                 moment = recorded(old, directory)
-                kv.delete_range("")
+                kv.delete_all()
                 db.flushdb()
                 kv.queue("jobs").delete()
                 undo = ("backup", "restore", str(directory), "--at", moment, "--prefix", "jo", "--yes")

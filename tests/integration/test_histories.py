@@ -63,7 +63,7 @@ def keys_of(cluster: LocalCluster) -> list[str] | None:
 
 def restored(spare: LocalCluster, source: Path, *options: str) -> list[str] | None:
     with Client(spare.client["n1"], timeout=60) as kv:
-        kv.delete_range("")
+        kv.delete_all()
     done(spare, "backup", "verify", str(source))
     done(spare, "backup", "restore", str(source), *options)
     return keys_of(spare)

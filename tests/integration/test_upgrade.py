@@ -187,7 +187,7 @@ async def test_a_range_delete_is_applied_once_if_its_retry_meets_the_other_relea
 
     def delete_all(name: str, identity: str) -> int:
         headers = {"Idempotency-Key": f'"{identity}"', "KV-Timeout": "60s"}
-        request = Request(cluster.url(name, "/v1/kv?prefix=&confirm=*"), headers=headers, method="DELETE")
+        request = Request(cluster.url(name, "/v1/kv?start=%00&confirm=*"), headers=headers, method="DELETE")
         with urlopen(request) as answer:
             return json.load(answer)["deleted"]
 

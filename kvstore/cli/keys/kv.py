@@ -174,7 +174,7 @@ def _delete_range(settings: Settings, prefix: bytes, yes: bool) -> None:
                 raise Failure(f"this would delete {what}", exit_codes.USAGE, "repeat with --yes")
             if not click.confirm(f"Delete {what}?", err=True):
                 raise Quiet(exit_codes.FAILURE)
-        deleted = client.delete_range(prefix)
+        deleted = client.delete_range(prefix) if prefix else client.delete_all()
     _report(settings, {"deleted": deleted}, None, has_prev=False)
     settings.hint(f"deleted {deleted} key(s)")
     if not deleted and prefix.endswith(b"*"):

@@ -73,6 +73,7 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
     touch = awaited(Commands.touch)
     count = awaited(Commands.count)
     delete_range = awaited(Commands.delete_range)
+    delete_all = awaited(Commands.delete_all)
     fetch = awaited(Commands.fetch)
     explain = awaited(Commands.explain)
     wait_for = awaited(Commands.wait_for)

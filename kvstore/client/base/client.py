@@ -66,7 +66,7 @@ class BaseScan:
         return api_calls.scan_page(self._keys, self._pages.cursor, self._pages.next_count)
 
 
-@guard.guarded("kv")
+@guard.guarded("kv", "_root._driver")
 class BaseClient[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]]:
     _driver_type: type[BaseDriver]
     _scan_type: type[Scan]
@@ -306,7 +306,7 @@ class BaseClient[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]]:
         raise NotImplementedError
 
 
-@guard.guarded("kv")
+@guard.guarded("kv", "_root._driver")
 class Commands[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]](BaseClient[Scan, Watch, Lock]):
     """The methods that wait for one result. Each must end by returning the result of a single driver call,
     which `AsyncClient` then awaits (see `base/__init__.py`)."""
@@ -431,8 +431,13 @@ class Commands[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]](BaseC
         return driver.drive(count(driver.core, keys, driver.timeout_s, limit_s, driver.event()))
 
     def delete_range(self, prefix: str | bytes, *, timeout: Duration | None = None) -> int:
-        """Delete all keys with the prefix ("" for every key) and return how many there were."""
+        """Delete all keys with the prefix and return how many there were. An empty prefix raises
+        InvalidArgument, except in a namespace."""
         return self._driver.call(api_calls.delete_range(prefix), timeout)
+
+    def delete_all(self, *, timeout: Duration | None = None) -> int:
+        """Delete every key of the store, or of this namespace, and return how many there were."""
+        return self._root._driver.call(api_calls.delete_all(self._kvstore_prefix), timeout)
 
     def fetch(
         self,

@@ -25,6 +25,7 @@ _RANGE: Final = (
     Parameter("end", "bytes", "First key that is not included."),
 )
 _OF_RANGES: Final = ("prefix", "start", "end", "after", "order")
+_EVERY_KEY: Final = "to delete every key, give only start=%00"
 
 _encode_line = msgspec.json.Encoder().encode
 
@@ -134,9 +135,12 @@ async def range_delete(exchange: Exchange) -> None:
     """Delete all keys of a range."""
     query = exchange.query
     exchange.act.note(prefix=query.get("prefix"), start=query.get("start"), end=query.get("end"))
-    if not any(name in query for name in ("prefix", "start", "end")):
-        raise InvalidArgument("name the keys to delete: prefix, or start and end; prefix= means all keys")
+    named = [name for name in ("prefix", "start", "end") if name in query]
+    if not named:
+        raise InvalidArgument(f"name the keys to delete by prefix, start or end; {_EVERY_KEY}")
     confirm: int | Literal["*"] | None = "*" if query.get("confirm") == b"*" else None
+    if confirm == "*" and (empty := [name for name in named if not query[name]]):  # as from an unset variable
+        raise InvalidArgument(f"query parameter {empty[0]!r} is empty; {_EVERY_KEY}", parameter=empty[0])
     if confirm is None and (text := api.text_of(query, "confirm")) is not None:
         confirm = api.integer(text, "query parameter 'confirm' (the count of keys, or *)", 0, api.INT64_MAX)
     done = await exchange.service.ranges.delete(exchange, _range_of(query), confirm)

@@ -418,7 +418,7 @@ def reclaim(http):
 
 @CASES.add("restore", "restore_status", "etcd_import")
 def imports(http):
-    http("range_delete", prefix="", confirm="*")
+    http("range_delete", start="\0", confirm="*")
     http.nodes.stocks.pop("keys", None)
     for lease in http("lease_list")["leases"]:
         http("lease_revoke", lease["lease"])

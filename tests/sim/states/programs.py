@@ -317,6 +317,7 @@ ROWS = {
         "Batch.delete": lambda p: p.within("batch", "delete", p.key()),
         "Transaction.delete": lambda p: p.within("txn", "delete", p.key()),
         "Transaction.ack": lambda p: p.within("txn", "ack", p.job()),
+        "Client.delete_all": lambda p: p.kv.namespace(p.key()).delete_all,
         "Queue.take": lambda p: partial(p.queue().take, wait=0),
         **methods("Client.delete delete_range", KV, KEY),
         **methods("Client.touch", KV, KEY, HOUR),

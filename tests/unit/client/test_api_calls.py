@@ -99,7 +99,6 @@ def test_a_page_that_violates_the_api_is_garbled(body: bytes) -> None:
 
 def test_an_empty_prefix_is_every_key() -> None:
     assert api_calls.scan_page(api_calls.key_range("", None, None), None, 5).target == "/v1/kv?limit=5"
-    assert api_calls.delete_range("").target == "/v1/kv?prefix=&confirm=*".replace("*", "%2A")
 
 
 def test_the_replaced_item_is_given_back_with_its_key() -> None:

@@ -27,6 +27,7 @@ WRITES = [
     (lambda kv: kv.incr("a"), "t.incr()"),
     (lambda kv: kv.touch("a", 60), "t.put()"),
     (lambda kv: kv.delete_range("a"), "t.delete()"),
+    (lambda kv: kv.delete_all(), "t.delete()"),
     (lambda kv: kv.commit([], [op.put("a", "2")]), "t.put()"),
     (lambda kv: in_batch(kv, op.incr("a")), "t.incr()"),
     (lambda kv: kv.transact(lambda t: t.put("a", "2")), "outer transaction"),

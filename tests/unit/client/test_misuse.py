@@ -98,6 +98,7 @@ ROWS = {
     "Client.get_all": Row(lambda kv: all(kv.get_all(FULL, NEW)), False, False, CLOSED),
     "Client.delete": Row(lambda kv: kv.delete(FULL), True, False, CLOSED),
     "Client.delete_range": Row(lambda kv: kv.delete_range(FULL), True, False, CLOSED),
+    "Client.delete_all": Row(lambda kv: kv.delete_all(), True, False, CLOSED),
     "Client.incr": Row(lambda kv: kv.incr(FULL, -1), NO_ANSWER, NO_ANSWER, CLOSED),
     "Client.touch": Row(lambda kv: kv.touch(NEW, 60), False, False, CLOSED),
     "Client.count": Row(lambda kv: kv.count(prefix=NEW), False, False, CLOSED),

@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from kvstore.base.config import Limits
-from kvstore.client import InvalidValue, op
+from kvstore.client import InvalidArgument, InvalidValue, op
 from tests.support.either_client import cluster, kv  # noqa: F401
 
 KEYS = [b"a", b"b/", b"b/1", b"b/1\0", b"b/2", b"c"]
@@ -54,6 +54,13 @@ def test_the_locks_of_a_namespace_come_in_pages_too(kv):
     shop = kv.namespace("shop/")
     with shop.lock("a"), shop.lock("b"), kv.lock("z"):
         assert keys(shop.scan(prefix="_locks/", after="_locks/a", end="z")) == [b"_locks/b"]
+
+
+def test_only_delete_all_empties_the_store(kv):
+    kv.commit([], [op.put(key, "") for key in ("\0", "a", "shop/a", "shop0")])
+    with pytest.raises(InvalidArgument, match="delete_all"):
+        kv.delete_range("")
+    assert (kv.namespace("shop/").delete_all(), kv.delete_all(), kv.count()) == (1, 3, 0)
 
 
 def test_a_typed_scan_yields_keys_with_values_and_goes_on_behind_a_bad_one(store):

@@ -59,7 +59,7 @@ def cluster(nodes, clients, monkeypatch):
 @pytest.fixture
 def kv(cluster):
     with Client.from_env(timeout=60) as client:
-        client.delete_range("")
+        client.delete_all()
         yield client
 
 

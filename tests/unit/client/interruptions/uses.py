@@ -58,6 +58,7 @@ async def use_keys(p, own):
 async def use_ranges(p, own):
     await p.kv.count(prefix=own)
     await p.kv.delete_range(prefix=own)
+    await p.kv.namespace(f"{own}/").delete_all()
     await p.kv.get_all(own)
     await p.kv.explain(own)
     await p.kv.fetch("GET", "/v1/info")
@@ -85,6 +86,7 @@ async def use_typed(p, own):
     typed = p.kv.typed(int)
     await typed.put(own, typed.decode(typed.encode(0)))
     await typed.update(own, lambda number: number + 1)
+    assert [value async for _, value in typed.scan(prefix=own)] == [1]
     async with await typed.live(own) as live:
         assert live.value == await typed.get(own) == 1
 

@@ -433,7 +433,7 @@ def test_a_range_delete_passes_them_over(node: ApiNode) -> None:
     for key in ("A", "_a", "_elections", "_elections0", "_f", "_locks", "_locks0", "z"):
         node.put(key)
     assert node.ask("DELETE", "/v1/kv?prefix=").content["count"] == 8
-    assert node.ask("DELETE", "/v1/kv?prefix=&confirm=*").content == {"deleted": 8}
+    assert node.ask("DELETE", "/v1/kv?start=%00&confirm=*").content == {"deleted": 8}
     assert holder(node) is not None
     assert node.ask("GET", "/v1/kv?prefix=").content["count"] == 2
     for query in ("prefix=_locks/", "prefix=_elections/a", "start=_locks/a&end=_locks/b"):

@@ -108,6 +108,14 @@ def test_range_is_what_prefix_start_and_end_have_in_common(query: str, expected:
     assert content["pos"]
 
 
+@pytest.mark.parametrize("query", ["prefix=", "start=", "start=k050&end=", "prefix=&start=k050"])
+def test_an_unset_variable_does_not_widen_a_range_delete(query: str) -> None:
+    node = filled()
+    reply = node.ask("DELETE", f"/v1/kv?{query}&confirm=*")
+    assert "is empty" in node.problem(reply, 400, "invalid-argument")["detail"]
+    assert node.ask("GET", "/v1/kv?count_only=1").content["count"] == 100
+
+
 def test_after_goes_on_behind_a_key_in_either_order() -> None:
     node = filled()
     assert keys_of(node.ask("GET", "/v1/kv?prefix=k00&after=k007").content) == ["k008", "k009"]
@@ -426,7 +434,7 @@ def test_range_delete_by_bounds_and_of_everything() -> None:
     node = filled()
     assert node.ask("DELETE", "/v1/kv?start=k090&end=k095&confirm=*").content == {"deleted": 5}
     assert node.ask("DELETE", "/v1/kv?start=z&end=a&confirm=*").content == {"deleted": 0}
-    assert node.ask("DELETE", "/v1/kv?prefix=&confirm=*").content == {"deleted": 95}
+    assert node.ask("DELETE", "/v1/kv?start=%00&confirm=*").content == {"deleted": 95}
 
 
 @pytest.mark.parametrize(

@@ -140,7 +140,7 @@ def test_the_position_of_a_key_that_was_in_another_shard_is_compacted() -> None:
 def test_a_store_that_was_emptied_is_restored_anew() -> None:
     node = ApiNode()
     done(node, "end", filled(node))
-    assert node.ask("DELETE", "/v1/kv?prefix=&confirm=*").status == 200
+    assert node.ask("DELETE", "/v1/kv?start=%00&confirm=*").status == 200
     done(node, "end", filled(node))
     assert node.value("plain") == b"1"
 

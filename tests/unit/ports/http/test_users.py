@@ -311,7 +311,9 @@ def test_a_count_leaves_it_out_too() -> None:
 
 def test_a_range_delete_leaves_it_alone() -> None:
     node = mixed_store("write")
-    assert node.ask("DELETE", "/v1/kv?prefix=&confirm=*", **as_user("ann")).content["deleted"] == len(VISIBLE)
+    assert node.ask("DELETE", "/v1/kv?start=%00&confirm=*", **as_user("ann")).content["deleted"] == len(
+        VISIBLE
+    )
     assert node.ask("GET", "/v1/kv?count_only=1", **as_user("root")).content["count"] == 120
 
 

@@ -119,7 +119,8 @@ def test_a_range_delete_takes_them_and_leaves_the_stores_keys(node, prefix):
     doomed = [key for key in ORDINARY if key.startswith(prefix)]
     assert node.ask("DELETE", f"/v1/kv?prefix={prefix}").content["count"] == len(doomed)
     for is_retry in (False, True):
-        reply = node.ask("DELETE", f"/v1/kv?prefix={prefix}&confirm=*", idempotency_key='"once"')
+        keys = f"prefix={prefix}" if prefix else "start=%00"
+        reply = node.ask("DELETE", f"/v1/kv?{keys}&confirm=*", idempotency_key='"once"')
         assert reply.content["deleted"] == len(doomed)
         if not is_retry:
             assert stored(node) == sorted({*ORDINARY, *OWN} - {*doomed})
@@ -158,7 +159,7 @@ def test_no_grant_for_a_prefix_reaches_below_a_reserved_one(node):
     set_mode(node, "on")
     ann = as_user("ann")
     assert listed(node, "prefix=", **ann) == []
-    assert node.ask("DELETE", "/v1/kv?prefix=&confirm=*", **ann).content["deleted"] == 0
+    assert node.ask("DELETE", "/v1/kv?start=%00&confirm=*", **ann).content["deleted"] == 0
     for method in ("GET", "PUT", "DELETE"):
         assert {node.ask(method, path(key), **ann).status for key in ORDINARY} == {403}
     for prefix in ("_etcd/", "_kvstore/queues/", "_redis/"):

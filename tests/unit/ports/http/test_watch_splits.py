@@ -72,7 +72,7 @@ def test_watches_see_each_change_once_and_resume_from_every_line(seed, monkeypat
             # Until the next turn, the feeds follow the old map.
             node.router.split(node.router.shard_map.count + rng.choice((1, 1, 3)))
         elif draw < 0.25:
-            node.ask("DELETE", "/v1/kv?prefix=&confirm=*")
+            node.ask("DELETE", "/v1/kv?start=%00&confirm=*")
             history += [("delete", each, None) for each in present]
             present.clear()
         else:
