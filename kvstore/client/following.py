@@ -147,6 +147,7 @@ class BackgroundWatch(_BaseWatch):
                 # Check again, because a `close` or `restart` that came before `_watch` was set could not
                 # close this watch.
                 if self._end.is_set() or count != self._restart_count:
+                    watch.close()
                     continue
                 with watch:
                     forks.check_call(process)
@@ -243,7 +244,9 @@ class AsyncBackgroundWatch(_BaseWatch):
         while process == forks.process() and not self._kv.is_closed:
             count = self._restart_count
             try:
-                async with self._kv.watch(**self._options) as changes:
+                watch = self._kv.watch(**self._options)
+                watch._hold_no_writes()  # The copy does not count on changes before `on_start`.
+                async with watch as changes:
                     forks.check_call(process)
                     self._on_start(count)
                     async for change in changes:

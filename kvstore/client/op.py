@@ -16,6 +16,7 @@ from kvstore.client import arguments
 from kvstore.client.arguments import INT64_MAX, INT64_MIN
 from kvstore.client.transport import codec
 from kvstore.client.transport.codec import Garbled
+from kvstore.client.transport.order import Written
 from kvstore.client.transport.plan import ApiCall, Kind
 from kvstore.errors import InvalidArgument, KvError, RevisionInFuture
 
@@ -98,6 +99,10 @@ class Operation[T]:
 
     def __bool__(self) -> bool:
         arguments.no_truth("an operation", "it does nothing until commit() or a batch sends it")
+
+    @property
+    def written(self) -> Written:
+        return Written((self.key,) if self.is_write and not self.uses_leader_epoch else ())
 
     def as_call(self) -> ApiCall[T]:
         """Return the HTTP request that sends this operation on its own. It is not built in advance, because a

@@ -25,7 +25,11 @@ def test_each_port_is_named(tmp_path):
         for kind in (Client, AsyncClient):
             for address, found in ports.items():
                 with client_of(kind, address, timeout=60) as kv:
-                    for call in (lambda: kv.put("a", "1"), lambda: kv.get("a"), kv.watch(key="a").begin):
+                    for call in (
+                        lambda: kv.put("a", "1"),
+                        lambda: kv.get("a"),
+                        lambda: kv.watch(key="a").begin(),
+                    ):
                         with pytest.raises(NotApplied, match=f"^{address} .*{found}.*`client` address"):
                             call()
             with (

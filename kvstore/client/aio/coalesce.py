@@ -23,6 +23,7 @@ from kvstore.client.coalesce import (
     InFlight,
     QueueKey,
     ShardCalls,
+    Shareable,
 )
 from kvstore.client.op import Operation
 from kvstore.client.transport.plan import ATTEMPT_S_MIN, ApiCall
@@ -54,7 +55,7 @@ class Coalescer(forks.PerProcess):
 
     def call[T](self, call: Operation[T] | ApiCall[T], within: Duration | None) -> Awaitable[T]:
         """Send a call, sharing a request with concurrent calls if possible. The result must be awaited at
-        once. This is a plain function, so that most calls cost only a future and no coroutine."""
+        once. This is a plain function, so that most reads cost only a future and no coroutine."""
         limit_s = self._driver.limit(within)
         loop = self._driver.check_loop()
         self._notice_fork()
@@ -72,10 +73,17 @@ class Coalescer(forks.PerProcess):
                 return self._go_first(queue, group, call, shard, limit_s)
             group.timer = loop.call_later(self._queues.hold_s, self._leave, queue.key, group)
         waiter: asyncio.Future[T] = loop.create_future()
-        group.add(call, shard, limit_s, waiter)
+        part = group.add(call, shard, limit_s, waiter)
         if group.is_full:
             self._leave(queue.key, group)
-        return waiter
+        return self._outcome(waiter, part, call) if call.is_write else waiter
+
+    async def _outcome[T](self, waiter: asyncio.Future[T], part: ShardCalls, call: Shareable) -> T:
+        try:
+            return await waiter
+        except asyncio.CancelledError:
+            part.give_up(self._driver.core, call, waiter.get_loop().time())
+            raise
 
     def combine(self, combiner: Combiner, call: bytes, limit_s: float) -> Awaitable[Any]:
         """Send a call without a key together with concurrent ones. The request goes on if the caller is
@@ -148,9 +156,9 @@ class Coalescer(forks.PerProcess):
             raise
         if group.count and not group.has_left:
             waiter: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-            group.add(call, shard, limit_s, waiter)
+            part = group.add(call, shard, limit_s, waiter)
             self._leave(queue.key, group)
-            return await waiter
+            return await self._outcome(waiter, part, call)
         if queue.group is group:
             queue.group = None
         shared = self._queues.send(queue.key, {shard}, group.began_at)

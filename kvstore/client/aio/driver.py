@@ -58,7 +58,7 @@ class Driver(BaseDriver):
         """The leases, locks and leaderships to release when the client is closed."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._background = set[asyncio.Task[Any]]()
-        self._surveys = set[asyncio.Task[None]]()
+        self._cancelled_at_close = set[asyncio.Task[None]]()
         self._closing: asyncio.Task[None] | None = None
         self._claimants: dict[asyncio.Future[None], asyncio.Timeout] = {}
         """For each running `claim`: a future that is done at its end, and the scope that interrupts it."""
@@ -68,7 +68,7 @@ class Driver(BaseDriver):
         parents = self.connections
         # Keep the parent's objects alive. Their finalizers would remove sockets from the selector that this
         # child shares with its parent.
-        self._inherited += (parents, self._loop, self._background, self._surveys)
+        self._inherited += (parents, self._loop, self._background, self._cancelled_at_close)
         self._reset()
         self.connections.is_closed = self.is_finishing = self.is_closing = parents.is_closed
 
@@ -129,8 +129,8 @@ class Driver(BaseDriver):
             await self.drive(end_session(self.core))
         finally:
             self._has_closed.set()
-            for survey in self._surveys:
-                survey.cancel()
+            for task in self._cancelled_at_close:
+                task.cancel()
             await self.connections.close()
 
     async def claim[T](self, plan: Plan[T], give_up: Callable[[], Plan[None] | None]) -> T:
@@ -170,9 +170,14 @@ class Driver(BaseDriver):
 
     def begin_survey(self, survey: Plan[None]) -> None:
         if not self.is_closing:
-            task = asyncio.get_running_loop().create_task(self._try(survey), name="kvstore-survey")
-            self._surveys.add(task)
-            task.add_done_callback(self._surveys.discard)
+            self.until_closed(self._try(survey), "kvstore-survey")
+
+    def until_closed(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        """Start a task, which closing the client cancels."""
+        task = asyncio.get_running_loop().create_task(work, name=name)
+        self._cancelled_at_close.add(task)
+        task.add_done_callback(self._cancelled_at_close.discard)
+        return task
 
     def in_task[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task, for which closing the client waits briefly."""

@@ -5,6 +5,7 @@
 from __future__ import annotations  # noqa: TID253 - signatures name types that are not imported
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
@@ -25,6 +26,7 @@ from kvstore.client.transport.exchange import (
     Send,
     Sleep,
 )
+from kvstore.client.transport.order import Hold
 from kvstore.client.watching import Emit, optional_seconds
 from kvstore.errors import Unavailable
 
@@ -33,8 +35,9 @@ if TYPE_CHECKING:
 
 
 class Watch(BaseWatch[Stream], AsyncIterator[Change]):
-    """An iterator of changes: `async for change in kv.watch(...)`. The watch starts when the first change is
-    requested. `async with kv.watch(...) as changes:` starts it at once, and closes it after the block.
+    """An iterator of changes: `async for change in kv.watch(...)`. The watch begins in the background when
+    `watch` is called, and this client's later writes of its keys wait for that. Before another program acts,
+    await `begin()`. `async with kv.watch(...) as changes:` does so, and closes the watch after the block.
 
     It survives failures of nodes and connections without gaps or duplicates (`docs/reference/client.md`). No
     change is lost if a wait is cancelled."""
@@ -44,6 +47,42 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
     _probe: asyncio.Task[Event] | None = None
     """The running probe of the node. It keeps running if the caller's wait is cancelled. Otherwise it would
     never finish for a caller whose timeouts are shorter than a round trip."""
+    _beginning: asyncio.Task[None] | None = None
+    _failure: Exception | None = None
+    """Why the watch could not begin. Its first reader gets this."""
+
+    def _start(self) -> None:
+        try:
+            self._driver.check_loop()
+        except RuntimeError:  # Outside of the client's event loop, the first read begins the watch, or fails.
+            return
+        holds = self._driver.core.order.holds
+        task = self._beginning = self._driver.until_closed(self._begin_aside(), "kvstore-watch")
+        if self._options.from_pos is None:
+            holds[task] = Hold("a watch of the key has not begun yet", self._what.sees, math.inf)
+            task.add_done_callback(lambda done: holds.pop(done, None))
+
+    def _hold_no_writes(self) -> None:
+        self._driver.core.order.holds.pop(self._beginning, None)
+
+    async def _begin_aside(self) -> None:
+        try:
+            await self._until_begun()
+        except Exception as error:  # noqa: BLE001 - raised in the reader
+            self._failure = error
+
+    async def _until_begun(self) -> None:
+        while not (self._is_begun or self._ready or self._is_over):
+            await self._advance()
+
+    async def _join_beginning(self) -> None:
+        if (task := self._beginning) is not None:
+            # A forked child lacks its parent's task.
+            if not task.done() and task.get_loop() is self._driver.check_loop():
+                await asyncio.wait([task])
+            failure, self._failure, self._beginning = self._failure, None, None
+            if failure is not None:
+                raise failure
 
     async def __aenter__(self) -> Watch:
         try:
@@ -58,15 +97,17 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
 
     async def begin(self) -> None:
         """Wait until the watch has started, after which no change is missed. Raises Unavailable."""
-        while not (self._is_begun or self._ready or self._is_over):
-            await self._advance()
+        await self._join_beginning()
+        await self._until_begun()
         if self._is_over:
             raise Unavailable("the watch is closed")
         self._drop_progress()
 
     def close(self) -> None:
         """Stop the watch, which ends the iteration."""
-        self._is_over = True
+        self._is_over, self._failure = True, None
+        if self._beginning is not None and self._beginning.get_loop().is_running():
+            self._beginning.cancel()
         self._close_stream()
         if self._plan is not None:
             self._plan.close()
@@ -86,6 +127,7 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
             Unavailable: no node could be reached in time."""
         try:
             async with asyncio.timeout(optional_seconds(timeout)):
+                await self._join_beginning()
                 while True:
                     self._drop_progress()
                     if self._ready:

@@ -208,6 +208,7 @@ class BaseClient[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]]:
         outage: Duration | None = None,
     ) -> Watch:
         """Follow the changes of a key, of up to 1,000 keys, or of all keys with a prefix ("" for every key).
+        The watch begins at this call, however late it is read.
 
         Args:
             from_: resume after this position, the `pos` of a change or a scan. By default, start now.
@@ -225,7 +226,9 @@ class BaseClient[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]]:
         what = watched(key, prefix, prev=prev, from_=from_, snapshot=snapshot, keys=keys)
         outage_s = optional_seconds(outage, "outage")
         options = WatchOptions(self._driver.timeout_s, from_, snapshot, resync, outage_s)
-        return self._watch_type(self._driver, what, options, timeout=timeout, has_progress=progress)
+        watch = self._watch_type(self._driver, what, options, timeout=timeout, has_progress=progress)
+        watch._start()
+        return watch
 
     @property
     def _watch_type(self) -> type[Watch]:

@@ -64,6 +64,10 @@ class BaseWatch[Stream: _Closable]:
     def __del__(self) -> None:
         self._close_stream()
 
+    def _start(self) -> None:
+        """Begin the watch, so that it misses no change that the caller makes from now on."""
+        raise NotImplementedError
+
     def _step(self, happened: Event | None) -> None:
         """Pass the outcome of the last effect to the plan (None starts it), and note its next effect."""
         if self._plan is None:

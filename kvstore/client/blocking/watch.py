@@ -37,8 +37,8 @@ class _OutOfTime(Exception):
 
 
 class Watch(BaseWatch[Stream], Iterator[Change]):
-    """An iterator of changes: `for change in kv.watch(...)`. The watch starts when the first change is
-    requested. `with kv.watch(...) as changes:` starts it at once, and closes it after the block.
+    """An iterator of changes: `for change in kv.watch(...)`. The watch has begun when `watch` returns.
+    `with kv.watch(...) as changes:` closes it after the block.
 
     It survives failures of nodes and connections without gaps or duplicates (`docs/reference/client.md`). One
     thread iterates; any thread may `close()` it."""
@@ -57,19 +57,22 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         super().__init__(driver, what, terms, timeout=timeout, has_progress=has_progress)
         self._closed = Latch()
 
-    def __enter__(self) -> Watch:
+    def _start(self) -> None:
         try:
             self.begin()
         except BaseException:
             self.close()
             raise
+
+    def __enter__(self) -> Watch:
+        self._start()
         return self
 
     def __exit__(self, *exception: object) -> None:
         self.close()
 
     def begin(self) -> None:
-        """Wait until the watch has started, after which no change is missed. Raises Unavailable."""
+        """Raise Unavailable if the watch is closed. Otherwise it has begun already."""
         while not (self._is_begun or self._ready or self._closed.is_set()):
             self._advance(math.inf)
         if self._closed.is_set():

@@ -3,7 +3,8 @@
 The store keeps the result of each write until the client acknowledges it. To do that, every write carries the
 lowest sequence number that is still unfinished (`KV-Acked-Below`). The unfinished numbers of a session must
 lie within a window. If a stuck write would block the window, the client starts a new session instead of
-waiting.
+waiting. Calls that wait in the store, like takes, have a session of their own, so that they hold back no
+acknowledgement of other writes (`order.py`).
 
 This module does no I/O and draws no random numbers: the caller supplies the session names.
 """
@@ -76,6 +77,10 @@ class Ticket:
         return self._session.name
 
     @property
+    def owner(self) -> Session:
+        return self._session
+
+    @property
     def acked_below(self) -> int:
         """The session's lowest unfinished sequence number, which is at most this write's. Read it anew for
         each attempt, because other writes may have finished."""
@@ -115,29 +120,35 @@ class Sessions:
     def __init__(self, mint: Callable[[], str]) -> None:
         self._mint = mint
         """Returns a random 128-bit name in hex, which must be unique even across a fork."""
-        self._current: Session | None = None
+        self._current: dict[bool, Session] = {}
+        """By whether it is for calls that wait."""
 
     @property
-    def current(self) -> Session | None:
-        return self._current
+    def current(self) -> list[Session]:
+        return list(self._current.values())
 
     def abandon(self) -> None:
         """Have the next write begin a new session."""
-        self._current = None
+        self._current = {}
 
-    def begin(self) -> Ticket:
-        if self._current is None or self._current.is_full:
-            self._current = Session(self._mint())
-        return self._current.begin()
+    def begin(self, *, is_waiting: bool = False) -> Ticket:
+        session = self._current.get(is_waiting)
+        if session is None or session.is_full:
+            session = self._current[is_waiting] = Session(self._mint())
+        return session.begin()
 
 
 def end_session(core: ClientCore) -> Plan[None]:
-    """Acknowledge the finished writes of the current session, at the node that last answered one of them.
+    """Acknowledge the finished writes of each current session, at the node that last answered one of them.
 
     Each write acknowledges only earlier writes, so the last result would otherwise be kept until the session
     expires. This last request of a client only saves the store space, so its failure is ignored."""
-    session = core.sessions.current
-    if session is None or session.answered_by is None or not session.shards:
+    for session in core.sessions.current:
+        yield from _end(session)
+
+
+def _end(session: Session) -> Plan[None]:
+    if session.answered_by is None or not session.shards:
         return
     headers = {
         "Content-Type": "application/json",

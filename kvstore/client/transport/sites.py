@@ -181,6 +181,7 @@ class Sites:
         )
         core.routes = old.leave(address)
         core.sessions.abandon()
+        core.order.given_up.clear()
         core.slow.clear()
         self._refused_at = -math.inf
         core.learn_cluster(offer["cluster"], address, now)
