@@ -23,7 +23,7 @@ apps.caches.functions: KEY_CHARS_MAX
 apps.limits.check_coalescer: TURN_S_MAX WINDOW_MAX WINDOW_MIN
 apps.limits.limiter: HELD_S_MAX
 apps.caches.markers: SHARD_TRANSACTIONS_MIN TRANSACTIONS_MAX
-apps.django.cache: TTL_S_MAX TTL_S_MIN
+apps.django.cache: KEY_BYTES_MAX TTL_S_MAX TTL_S_MIN
 apps.django.sessions: SESSION_KEY_LENGTH_MAX
 apps.caches.near: SILENCE_S_MAX
 apps.limits.shared_limits: KINDS_MAX PREFETCH_MIN

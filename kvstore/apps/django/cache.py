@@ -7,8 +7,8 @@
 
 import pickle  # noqa: TID251 - Django's callers may cache any object; a grant must guard the prefix
 import re
-import warnings
 from collections.abc import Iterable, Mapping
+from hashlib import sha256
 from typing import Any, Final
 
 from asgiref.sync import sync_to_async
@@ -23,6 +23,8 @@ from kvstore.errors import Conflict, DiskFull, InvalidArgument, NotANumber, Quot
 TTL_S_MIN: Final = 0.1
 TTL_S_MAX: Final = 3650 * 24 * 3600
 """The default limits of the store. Django's callers know of none, so a timeout is moved into this range."""
+KEY_BYTES_MAX: Final = 4096
+"""The default limit of the store, which includes `LOCATION`. A longer key is stored under its hash."""
 
 _CACHE_ENGINES: Final = ("kvstore.apps.django.sessions", "django.contrib.sessions.backends.cache")
 """The session engines that have no other copy of a session."""
@@ -48,7 +50,8 @@ class KvCache(BaseCache):  # type: ignore[misc]
             self._kv = _client_with(params.get("OPTIONS", {})).namespace(location)
         except (InvalidArgument, TypeError) as error:
             raise ImproperlyConfigured(f"KvCache at {location}: {error}") from error
-        _warn_if_it_covers_sessions(location)
+        self._key_bytes_max = KEY_BYTES_MAX - len(location.encode())
+        _check_that_it_spares_sessions(location)
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         item = self._kv.get(self.make_and_validate_key(key, version))
@@ -67,6 +70,18 @@ class KvCache(BaseCache):  # type: ignore[misc]
         except _outdating(key):
             self.delete(key, version)
             raise
+
+    def replace(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> bool:
+        """Set a key only if it exists, and return whether it did. A refusal leaves the old value."""
+        ttl_s = self.get_backend_timeout(timeout)
+        if ttl_s == 0:
+            return self.delete(key, version)
+        stored = self.make_and_validate_key(key, version)
+        return bool(
+            self._kv.commit([when(stored).exists()], then=[op.put(stored, _encode(value), ttl=ttl_s)])
+        )
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         ttl_s = self.get_backend_timeout(timeout)
@@ -128,6 +143,11 @@ class KvCache(BaseCache):  # type: ignore[misc]
             for key in keys:
                 batch.delete(self.make_and_validate_key(key, version))
 
+    def make_and_validate_key(self, key: Any, version: int | None = None) -> str:
+        made: str = super().make_and_validate_key(key, version)
+        encoded = str(made).encode(errors="surrogatepass")
+        return made if len(encoded) <= self._key_bytes_max else f"sha256:{sha256(encoded).hexdigest()}"
+
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
         """Return the time to live in seconds: 0 if the entry has expired already, None if it never does."""
         seconds: float | None = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
@@ -162,12 +182,12 @@ class KvCache(BaseCache):  # type: ignore[misc]
 def _outdating(key: Any) -> tuple[type[Exception], ...]:
     """The errors of a `set` after which the key's old value is deleted, because it is out of date.
 
-    A session is not deleted when the store is full. It has no other copy, and the request that tried to
-    change it fails, so the old value is still right."""
-    return (TooLarge,) if _SESSION_KEY.fullmatch(str(key)) else (TooLarge, QuotaExceeded, DiskFull)
+    Django's own engine saves sessions with `set`. A session has no other copy, and the request that tried to
+    change it fails, so its old value is still right."""
+    return () if _SESSION_KEY.fullmatch(str(key)) else (TooLarge, QuotaExceeded, DiskFull)
 
 
-def _warn_if_it_covers_sessions(location: str) -> None:
+def _check_that_it_spares_sessions(location: str) -> None:
     """This is no system check, because Django imports a backend only after it has collected its checks."""
     if not settings.configured or settings.SESSION_ENGINE not in _CACHE_ENGINES:
         return
@@ -178,11 +198,9 @@ def _warn_if_it_covers_sessions(location: str) -> None:
     }
     sessions = locations.pop(settings.SESSION_CACHE_ALIAS, "")
     if sessions.startswith(location) and location in locations.values():
-        warnings.warn(
+        raise ImproperlyConfigured(
             f"KvCache: clear() of the cache at {location} would log everybody out, because the sessions are "
-            f"at {sessions}. Give them a LOCATION that does not begin with another cache's",
-            RuntimeWarning,
-            stacklevel=1,
+            f"at {sessions}. Give them a LOCATION that does not begin with another cache's"
         )
 
 

@@ -178,6 +178,18 @@ def test_a_full_quota_removes_the_old_value_and_raises(cache, cluster, monkeypat
         cluster.ask("DELETE", "/v1/quotas/site")
 
 
+@pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
+def test_only_keys_that_are_too_long_for_the_store_are_hashed(cache, kv):
+    assert Limits().key_bytes_max == backend.KEY_BYTES_MAX
+    longest = "x" * (backend.KEY_BYTES_MAX - len(f"{PREFIX}:1:"))
+    values = {longest: 1, f"{longest}a": 2, f"{longest}b": 3, "é" * 3000: 4}
+    assert cache.get_many(values) == {}
+    cache.set_many(values)
+    assert cache.get_many(values) == values
+    assert cache.incr(f"{longest}a") == 3
+    assert kv.get(f"{PREFIX}:1:{longest}").value == b"1"
+
+
 def test_many_keys_travel_in_batches(cache, cluster):
     values = {f"key-{number}": number for number in range(40)}
     cluster.seen.clear()

@@ -61,16 +61,53 @@ try:
 except QuotaExceeded:
     print(SessionStore(session.session_key).load())
 """
+RACES = """
+import asyncio
+from django.contrib.sessions.backends import cache
+from django.contrib.sessions.backends.base import UpdateError
+from kvstore.apps.django.sessions import SessionStore
+from kvstore.client import TooLarge
+
+class LogsOutWhileItIsSaved:
+    def __reduce__(self):
+        SessionStore(cookie).flush()
+        return list, ()
+
+def outcome(engine, save, value):
+    global cookie
+    session = engine()
+    session["user"] = "ann"
+    save(session)
+    cookie, session["cart"] = session.session_key, value
+    try:
+        save(session)
+    except (UpdateError, TooLarge) as error:
+        return type(error).__name__, *engine(cookie).keys()
+    return "saved", *engine(cookie).keys()
+
+for save in (SessionStore.save, lambda session: asyncio.run(session.asave())):
+    for value in ("x" * 1_000_000, LogsOutWhileItIsSaved(), "x" * 2_000_000):
+        print(*outcome(SessionStore, save, value))
+print(*outcome(cache.SessionStore, cache.SessionStore.save, "x" * 2_000_000))
+"""
 CHECK = """
-import warnings
 import django
 from django.core.checks import run_checks
+from django.core.exceptions import ImproperlyConfigured
 
 django.setup()
-with warnings.catch_warnings(record=True) as caught:
+try:
     run_checks()
-print(any("log everybody out" in str(each.message) for each in caught))
+except ImproperlyConfigured as error:
+    print(error)
 """
+
+
+def test_a_save_undoes_no_logout_and_a_refused_one_logs_nobody_out():
+    with LiveCluster(1) as cluster:
+        environment = {"KVCTL_ENDPOINTS": cluster.endpoints[0], "KVCTL_TIMEOUT": "60"}
+        printed = output_of(sys.executable, "-c", SETTINGS + RACES, "c/", "s/", **environment)
+    assert printed.splitlines() == [*["saved user cart", "UpdateError", "TooLarge user"] * 2, "TooLarge user"]
 
 
 def test_a_session_outlasts_a_change_that_a_full_quota_refuses(monkeypatch):
@@ -82,10 +119,10 @@ def test_a_session_outlasts_a_change_that_a_full_quota_refuses(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("cache", "sessions", "warns"), [("a/", "a/", True), ("a/", "a/s/", True), ("a/c/", "a/", False)]
+    ("cache", "sessions", "fails"), [("a/", "a/", True), ("a/", "a/s/", True), ("a/c/", "a/", False)]
 )
-def test_the_check_warns_if_clearing_a_cache_would_delete_the_sessions(cache, sessions, warns):
+def test_the_check_fails_if_clearing_a_cache_would_delete_the_sessions(cache, sessions, fails):
     printed = output_of(
         sys.executable, "-c", SETTINGS + CHECK, cache, sessions, KVCTL_ENDPOINTS="127.0.0.1:7401"
     )
-    assert printed.strip() == str(warns)
+    assert ("log everybody out" in printed) == fails
