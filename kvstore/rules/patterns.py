@@ -28,6 +28,7 @@ _PLACEHOLDER: Final = re.compile(r"\{[\w-]+(?:\.[\w-]+)*\}")
 _FOREIGN_SYNTAX: Final = re.compile(r"^:|[{}<>\[\]\\^|]|\.\+|.\$$")
 """Matches the parameter and regex syntax of other routers: `:id`, `<int:id>`, `{rest...}`, `[0-9]+`, `a$`."""
 _ENDPOINT: Final = re.compile(r"(?:([A-Za-z-]+) +)?(/.*)", re.DOTALL)
+_REQUEST: Final = re.compile(r"(?:[^ /]+ )?/|(?i:OPTIONS) \*$")
 _CANONICAL: Final = re.compile(r"(?:[A-Z]+ )?/[!-$&->@-~]*")
 _KEPT_ESCAPES: Final = (b"%25", b"%2F", b"%2f", b"%3F", b"%3f")
 _STRAY_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
@@ -154,6 +155,11 @@ def canonical(endpoint: str) -> str:
         return endpoint
     path = canonical_path(match[2])
     return f"{match[1].upper()} {path}" if match[1] else path
+
+
+def is_request(endpoint: str) -> bool:
+    """Whether a canonical endpoint has a path, which a pattern could cover, or is `OPTIONS *`."""
+    return _REQUEST.match(endpoint) is not None
 
 
 def canonical_path(path: str) -> str:

@@ -9,7 +9,15 @@ from kvstore.apps.limits.async_limiter import AsyncLimiter
 from kvstore.apps.verdict import Verdict
 from kvstore.apps.web.limit_responses import set_fields, status_of
 from kvstore.apps.web.middleware import Requests, refusal
-from kvstore.apps.web.request_limiter import CostOf, LocalLimit, NameOf, Origin, RequestLimiter, awaited
+from kvstore.apps.web.request_limiter import (
+    CostOf,
+    LocalLimit,
+    NameOf,
+    Origin,
+    RequestLimiter,
+    awaited,
+    by_address,
+)
 from kvstore.rules.patterns import canonical
 
 type Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -21,7 +29,7 @@ def limit_aiohttp(
     app: web.Application,
     limiter: AsyncLimiter | LocalLimit,
     *,
-    user: NameOf[web.Request] = None,
+    user: NameOf[web.Request] = by_address,
     tier: NameOf[web.Request] = None,
     key: NameOf[web.Request] = None,
     cost: CostOf[web.Request] = None,

@@ -7,7 +7,15 @@ from kvstore.apps.limits.async_limiter import AsyncLimiter
 from kvstore.apps.verdict import Verdict
 from kvstore.apps.web.limit_responses import status_of, with_fields
 from kvstore.apps.web.middleware import endpoint_of, refusal
-from kvstore.apps.web.request_limiter import CostOf, LocalLimit, NameOf, Origin, RequestLimiter, awaited
+from kvstore.apps.web.request_limiter import (
+    CostOf,
+    LocalLimit,
+    NameOf,
+    Origin,
+    RequestLimiter,
+    awaited,
+    by_address,
+)
 
 type Scope = MutableMapping[str, Any]
 type Message = MutableMapping[str, Any]
@@ -29,7 +37,7 @@ class LimitASGI:
         app: Application,
         limiter: AsyncLimiter | LocalLimit,
         *,
-        user: NameOf[Scope] = None,
+        user: NameOf[Scope] = by_address,
         tier: NameOf[Scope] = None,
         key: NameOf[Scope] = None,
         cost: CostOf[Scope] = None,

@@ -18,9 +18,16 @@ from kvstore.apps.limits.blocking_limiter import BlockingLimiter
 from kvstore.apps.verdict import Verdict
 from kvstore.apps.web.limit_responses import set_fields, status_of
 from kvstore.apps.web.middleware import endpoint_of, refusal
-from kvstore.apps.web.request_limiter import LocalLimit, Options, Origin, RequestLimiter, awaited, id_of
+from kvstore.apps.web.request_limiter import (
+    LocalLimit,
+    Options,
+    Origin,
+    RequestLimiter,
+    awaited,
+    by_address,
+    id_of,
+)
 
-_WAS_ANONYMOUS: Final = "_kvstore_was_anonymous"
 _REST_PROBLEM: Final = (
     "REST framework authenticates inside its views, so users of tokens would pass the policies by user. Put "
     "method_decorator(limit_django(...)) on the view's methods, or give `user`: a function, or None to count "
@@ -47,9 +54,7 @@ def limit_django[V: Callable[..., Any]](
         headers, body = refusal(verdict)
         return HttpResponse(body, status=verdict.status, headers=headers)
 
-    def finish(request: HttpRequest, response: Any, verdict: Verdict) -> Any:
-        if hasattr(request, _WAS_ANONYMOUS) and not hasattr(request, "user"):
-            limits.warn_if_needed({"user"}, _origin_of(request))
+    def finish(response: Any, verdict: Verdict) -> Any:
         set_fields(response.headers, verdict)
         return response
 
@@ -60,15 +65,15 @@ def limit_django[V: Callable[..., Any]](
         def limited(request: HttpRequest, *arguments: Any, **named: Any) -> Any:
             verdict = limits.admit(request, _origin_of(request))
             response = view(request, *arguments, **named) if verdict.allowed else refuse(request, verdict)
-            return finish(request, response, verdict)
+            return finish(response, verdict)
 
         async def limited_async(request: HttpRequest, *arguments: Any, **named: Any) -> Any:
             verdict = await sync_to_async(limits.check)(request, _origin_of(request))
             if not verdict.allowed:
-                return finish(request, await sync_to_async(refuse)(request, verdict), verdict)
+                return finish(await sync_to_async(refuse)(request, verdict), verdict)
             if verdict.delay:
                 await asyncio.sleep(verdict.delay)
-            return finish(request, await awaited(view(request, *arguments, **named)), verdict)
+            return finish(await awaited(view(request, *arguments, **named)), verdict)
 
         return cast(V, wraps(view)(limited_async if _is_async(view) else limited))
 
@@ -121,10 +126,11 @@ def _is_async(view: Callable[..., Any]) -> bool:
 
 def _logged_in_user(request: HttpRequest) -> Any:
     """Return the user's name or id: None if the request is anonymous, and "" if the user has neither."""
-    user = getattr(request, "user", None)
+    if not hasattr(request, "user"):  # the site has no authentication
+        return by_address(request)
+    user = request.user
     if user is not None and user.is_authenticated:
         return getattr(user, "get_username", str)() or id_of(user)
-    setattr(request, _WAS_ANONYMOUS, True)
     return None
 
 

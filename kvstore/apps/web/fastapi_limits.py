@@ -13,7 +13,7 @@ from kvstore.apps.limits.async_limiter import AsyncLimiter
 from kvstore.apps.verdict import Verdict
 from kvstore.apps.web.asgi import origin_of
 from kvstore.apps.web.limit_responses import set_fields
-from kvstore.apps.web.request_limiter import LocalLimit, RequestLimiter
+from kvstore.apps.web.request_limiter import LocalLimit, RequestLimiter, by_address
 from kvstore.base.signatures import signature_of
 
 type Dependency = Callable[..., Any] | params.Depends | None
@@ -51,7 +51,7 @@ class _Dependency(params.Depends):
 def limit_fastapi(
     limiter: AsyncLimiter | LocalLimit,
     *,
-    user: Dependency = None,
+    user: Dependency = by_address,
     tier: Dependency = None,
     key: Dependency = None,
     cost: Dependency | int = None,
@@ -149,4 +149,5 @@ def _takes_request(function: Callable[..., Any]) -> bool:
     """Return whether the function has exactly one parameter, without annotation or default. It must not be
     used as a dependency: FastAPI would fill the parameter from the query, so a client could name any user."""
     parameters = list(signature_of(function).parameters.values())
-    return len(parameters) == 1 and parameters[0].annotation is parameters[0].default is Parameter.empty
+    is_bare = len(parameters) == 1 and parameters[0].annotation is parameters[0].default is Parameter.empty
+    return is_bare or function is by_address

@@ -1,17 +1,22 @@
 """Rate limits for Flask views, which see the user that the application has authenticated."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import wraps
-from typing import Any, Unpack, cast
+from inspect import isfunction
+from typing import Any, Final, Unpack, cast
+from weakref import WeakSet
 
-from flask import Response, after_this_request, current_app, request
+from flask import Flask, Response, after_this_request, current_app, request, request_started
 
 from kvstore.apps.limits.blocking_limiter import BlockingLimiter
 from kvstore.apps.verdict import Verdict
 from kvstore.apps.web.limit_responses import set_fields, status_of
 from kvstore.apps.web.middleware import refusal
-from kvstore.apps.web.request_limiter import LocalLimit, Options, RequestLimiter, id_of
+from kvstore.apps.web.request_limiter import LocalLimit, Options, RequestLimiter, by_address, id_of
 from kvstore.apps.web.wsgi import origin_of
+
+_WRAPPED: Final[WeakSet[object]] = WeakSet()
+"""The functions that a limit was put around."""
 
 
 def limit_flask[V: Callable[..., Any]](
@@ -25,7 +30,6 @@ def limit_flask[V: Callable[..., Any]](
 
     The options are those of `RequestLimiter`. `user` defaults to the user of Flask-Login, if the
     application has it. `on_refused` returns whatever a view may return."""
-    has_user = "user" in options
     options.setdefault("user", _logged_in_user)
     limits = RequestLimiter(limiter, is_async=False, **options)
 
@@ -41,10 +45,7 @@ def limit_flask[V: Callable[..., Any]](
     def decorate(view: V) -> V:
         @wraps(view)
         def limited(*arguments: Any, **named: Any) -> Any:
-            origin = origin_of(request.environ)
-            verdict = limits.admit(request, origin)
-            if not (has_user or hasattr(current_app, "login_manager") or limits.is_skipped(origin)):
-                limits.warn_if_needed({"user"}, origin)
+            verdict = limits.admit(request, origin_of(request.environ))
 
             @after_this_request
             def add_fields(response: Response) -> Response:
@@ -53,14 +54,31 @@ def limit_flask[V: Callable[..., Any]](
 
             return current_app.ensure_sync(view)(*arguments, **named) if verdict.allowed else refuse(verdict)
 
+        _WRAPPED.update(_inside(limited))
         return cast(V, limited)
 
     return decorate
 
 
+@request_started.connect
+def _check_that_the_limit_is_routed(app: Flask, **_: object) -> None:
+    """Flask keeps the function that `@app.route` gets, so a decorator above that line is never called. An
+    application may still route a function twice, with and without its limit."""
+    view = app.view_functions.get(request.endpoint or "")
+    is_wrapped = isfunction(view) and view in _WRAPPED
+    if is_wrapped and not any(view in _inside(each) for each in app.view_functions.values()):
+        raise RuntimeError(f"the view {request.endpoint} has no limit: put limit_flask below its @app.route")
+
+
+def _inside(view: object) -> Iterator[object]:
+    """The functions that a decorated view wraps."""
+    while isfunction(view := getattr(view, "__wrapped__", None)):
+        yield view
+
+
 def _logged_in_user(request: object) -> Any:
     if not hasattr(current_app, "login_manager"):
-        return None
+        return by_address(request)
     from flask_login import current_user  # late, because it is optional
 
     if (name := current_user.get_id()) not in (None, ""):

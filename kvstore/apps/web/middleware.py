@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvstore.apps.verdict import Verdict
-from kvstore.apps.web.callers import Callers, Network, network_of
+from kvstore.apps.web.callers import Callers, Network, network_of, plain_address
 from kvstore.errors import InvalidArgument
 from kvstore.rules.limits.subject import MOUNTED, parse_address, read_endpoint
 from kvstore.rules.patterns import Pattern, canonical, escaped
@@ -76,6 +76,13 @@ class Requests:
                 'socket, pass trusted_proxies=["unix"] and let the proxy set X-Forwarded-For'
             )
         return address or NO_ADDRESS
+
+
+def is_proxy(address: str, forwarded_for: str) -> bool:
+    """Whether the address that was taken for the client's has forwarded the request for another one."""
+    if not forwarded_for or forwarded_for == address:
+        return False
+    return all(_address(plain_address(hop)) != address for hop in reversed(forwarded_for.split(",")))
 
 
 def _address(text: str) -> str | None:

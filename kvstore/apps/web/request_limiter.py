@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from inspect import isawaitable, iscoroutinefunction
 from typing import Any, Final, NamedTuple, TypedDict
 from uuid import UUID
@@ -13,9 +13,10 @@ from kvstore.apps.limits.blocking_limiter import BlockingLimiter
 from kvstore.apps.limits.limiter import Limiter
 from kvstore.apps.limits.shared_limits import check_cost
 from kvstore.apps.verdict import Verdict
-from kvstore.apps.web.middleware import UNKNOWN, Requests
+from kvstore.apps.web.middleware import UNKNOWN, Requests, is_proxy
 from kvstore.errors import CostTooHigh, Unavailable
-from kvstore.rules.limits.subject import caller, subject_of
+from kvstore.rules.limits.subject import caller, subject_of, subject_of_address
+from kvstore.rules.patterns import is_request
 from kvstore.types import plain_text
 
 type Name = str | bytes | int | UUID | None
@@ -25,7 +26,13 @@ type LocalLimit = Limiter | str
 """A limiter of this process, or its rate, like "100/minute"."""
 
 _FREE: Final = Verdict(True)
+_ADVICE: Final = "pass a function as `%s`"
 _UNNAMED: Final = "it has no name: pass a function as `user` that returns a name, an id, or None if anonymous"
+_BEHIND_A_PROXY: Final = (
+    "so it counts by address, and all callers behind the proxy at %s share one limit. Pass "
+    "`trusted_proxies`, or pass `user`: a function, or None to count no users here"
+)
+_ADDRESS: Final = object()
 
 log = logging.getLogger("kvstore.apps.request_limiter")
 
@@ -50,6 +57,11 @@ class Origin(NamedTuple):
     forwarded_for: str
 
 
+def by_address(request: object) -> Any:
+    """The default of `user`: policies by user count each address as a user, like `ip:203.0.113.7`."""
+    return _ADDRESS
+
+
 class RequestLimiter:
     """Checks the requests of a web application against a limiter.
 
@@ -60,7 +72,8 @@ class RequestLimiter:
         limiter: a limiter of the cluster, or of this process. The latter counts a request by its user, else
             by its key, else by its address.
         user, tier, key: return the request's user, tier and API key, or None. They must rely on credentials,
-            like a session or a token, and not on a name that the caller merely states.
+            like a session or a token, and not on a name that the caller merely states. Without
+            `user`, policies by user count each address. With `user=None`, they count nothing here.
         cost: how many requests this one counts as, or a function that returns it. A cost of 0 always passes.
         on_refused: gets the request and the verdict, and returns the response in place of the usual 429.
         trusted_proxies: the networks whose `X-Forwarded-For` header is trusted.
@@ -71,7 +84,7 @@ class RequestLimiter:
         limiter: AsyncLimiter | BlockingLimiter | LocalLimit,
         *,
         is_async: bool,
-        user: NameOf[Any] = None,
+        user: NameOf[Any] = by_address,
         tier: NameOf[Any] = None,
         key: NameOf[Any] = None,
         cost: CostOf[Any] = None,
@@ -111,12 +124,13 @@ class RequestLimiter:
         """Like `admit`, but the caller must wait for the delay."""
         if self.is_skipped(origin):
             return _FREE
-        facts = self._facts({name: function(request) for name, function in self._functions.items()}, origin)
+        found = {name: function(request) for name, function in self._functions.items()}
+        facts = self._facts(found, origin)
         try:
             verdict = self._ask(facts)
         except (Unavailable, CostTooHigh) as error:
             return _verdict_of(error)
-        self.warn_if_needed(self._not_given, origin)
+        self._warn_if_needed(facts, found, origin)
         assert isinstance(verdict, Verdict), "the limiter is not an async one"
         return verdict
 
@@ -128,11 +142,12 @@ class RequestLimiter:
         for name, function in self._functions.items():
             if name not in found:
                 found[name] = await awaited(function(request))
+        facts = self._facts(found, origin)
         try:
-            verdict: Verdict = await awaited(self._ask(self._facts(found, origin)))
+            verdict: Verdict = await awaited(self._ask(facts))
         except (Unavailable, CostTooHigh) as error:
             return _verdict_of(error)
-        self.warn_if_needed(self._not_given, origin)
+        self._warn_if_needed(facts, found, origin)
         if verdict.allowed and verdict.delay:
             await asyncio.sleep(verdict.delay)
         return verdict
@@ -140,17 +155,24 @@ class RequestLimiter:
     def is_skipped(self, origin: Origin) -> bool:
         return self._requests.is_skipped(origin.endpoint)
 
-    def warn_if_needed(self, unknown: Set[str], origin: Origin, advice: str = "") -> None:
-        """Log once for each of the `unknown` identities, like "user", that a policy of the endpoint needs."""
-        if isinstance(self._limiter, Limiter) or not (unknown := unknown - self._warned_of):
+    def _warn_if_needed(self, facts: dict[str, Any], found: dict[str, Any], origin: Origin) -> None:
+        """Log once for each identity, like "user", that the check lacks and a policy needs."""
+        if isinstance(self._limiter, Limiter):
             return
         for rule in self._limiter._rules():
-            needed = rule.identities & unknown
-            if needed and rule.covers_endpoint(caller(endpoint=origin.endpoint)):
-                for name in needed - self._warned_of:
+            lacking = {name: _ADVICE % name for name in rule.identities & self._not_given}
+            if "user" in rule.identities and facts["user"] == "":
+                lacking["user"] = _UNNAMED
+            elif found.get("user") is _ADDRESS:
+                if "user" in rule.policy.by and is_proxy(facts["ip"], origin.forwarded_for):
+                    lacking["user"] = _BEHIND_A_PROXY % facts["ip"]
+                elif "user" in rule.rate_identities:
+                    lacking["user"] = _ADVICE % "user"
+            for name, advice in lacking.items():
+                if name not in self._warned_of and rule.covers_endpoint(caller(endpoint=origin.endpoint)):
                     self._warned_of.add(name)
                     message = "the policy %s needs the %s of a request, which is not known here: %s"
-                    log.warning(message, rule.name, name, advice or f"pass a function as `{name}`")
+                    log.warning(message, rule.name, name, advice)
 
     def own_refusal(self, request: object, verdict: Verdict) -> Any:
         """What `on_refused` returns. None means the usual response, which an outage always gets."""
@@ -158,11 +180,13 @@ class RequestLimiter:
 
     def _facts(self, found: dict[str, Any], origin: Origin) -> dict[str, Any]:
         """The arguments of a check."""
-        facts = {name: each if name == "cost" else _text(each, name) for name, each in found.items()}
-        if facts.get("user") == "":
-            self.warn_if_needed({"user"}, origin, _UNNAMED)
         ip = self._requests.address_of(origin.peer, origin.forwarded_for)
-        return {"user": None, **self._fixed, **facts, "ip": ip, "endpoint": origin.endpoint}
+        if found.get("user") is _ADDRESS:
+            found = found | {"user": None if isinstance(self._limiter, Limiter) else subject_of_address(ip)}
+        facts = {name: each if name == "cost" else _text(each, name) for name, each in found.items()}
+        # A server may pass on a target like `*`. That is the sender's mistake, and must not fail the check.
+        endpoint = origin.endpoint if is_request(origin.endpoint) else None
+        return {"user": None, **self._fixed, **facts, "ip": ip, "endpoint": endpoint}
 
     def _ask(self, facts: dict[str, Any]) -> Verdict | Awaitable[Verdict]:
         cost = facts.get("cost", 1)

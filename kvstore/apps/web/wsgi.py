@@ -10,7 +10,7 @@ from kvstore.apps.limits.blocking_limiter import BlockingLimiter
 from kvstore.apps.verdict import Verdict
 from kvstore.apps.web.limit_responses import status_of, with_fields
 from kvstore.apps.web.middleware import endpoint_of, refusal
-from kvstore.apps.web.request_limiter import CostOf, LocalLimit, NameOf, Origin, RequestLimiter
+from kvstore.apps.web.request_limiter import CostOf, LocalLimit, NameOf, Origin, RequestLimiter, by_address
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
@@ -27,7 +27,7 @@ class LimitWSGI:
         app: WSGIApplication,
         limiter: BlockingLimiter | LocalLimit,
         *,
-        user: NameOf[WSGIEnvironment] = None,
+        user: NameOf[WSGIEnvironment] = by_address,
         tier: NameOf[WSGIEnvironment] = None,
         key: NameOf[WSGIEnvironment] = None,
         cost: CostOf[WSGIEnvironment] = None,

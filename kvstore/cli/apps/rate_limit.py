@@ -29,11 +29,7 @@ limit = LazyGroup("limit", help=_HELP, no_args_is_help=True)
 def _parse(tree: Any) -> Mapping[str, Document]:
     from kvstore.rules.limits.policy import document_of, parse_policies
 
-    policies = parse_policies(tree)
-    for name, policy in policies.items():
-        if tree[name].get("endpoints") is not None and not policy.endpoints:
-            output.warn(f"{name}.endpoints has no pattern, so the policy applies to all endpoints")
-    return {name: document_of(policy) for name, policy in policies.items()}
+    return {name: document_of(policy) for name, policy in parse_policies(tree).items()}
 
 
 _MAY_BE_EMPTY = ("period", "algorithm", "burst", "rates", "on_outage", "prefetch", "shadow")

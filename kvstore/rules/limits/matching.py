@@ -1,6 +1,6 @@
 """Finds the policies that apply to a caller, and the subject and limit for each of them."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import cache
 from typing import Final, NamedTuple
 
@@ -10,7 +10,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.rules.limits.limit import Limit
 from kvstore.rules.limits.policy import Policy, parse_network
 from kvstore.rules.limits.subject import Caller, named, parse_address, subject_of
-from kvstore.rules.patterns import Pattern, caseless
+from kvstore.rules.patterns import Pattern, caseless, is_request
 
 INDEXED_ABOVE: Final = 16
 """Up to this many patterns, trying each one is faster than using an index."""
@@ -45,8 +45,10 @@ class Rule:
             for selector, rate in policy.rates.items()
         }
         self._networks = _by_prefix(self._limits)
-        self.identities = frozenset({*policy.by, *(each.partition(":")[0] for each in policy.rates)})
-        """What the policy counts by or chooses a rate by, like "user" and "tier"."""
+        self.rate_identities = frozenset(each.partition(":")[0] for each in policy.rates)
+        """What the policy chooses a rate by, like "user" and "tier"."""
+        self.identities = self.rate_identities.union(policy.by)
+        """Those, and what it counts by."""
 
     def covers_endpoint(self, caller: Caller) -> bool:
         return not self._patterns or any(map(self._covering, (caller.endpoint, caller.full_endpoint)))
@@ -162,6 +164,17 @@ def _by_prefix(limits: dict[str, Limit | None]) -> dict[int, list[tuple[int, dic
     return {version: sorted(sizes.items()) for version, sizes in found.items()}
 
 
-def matches(rules: Iterable[Rule], caller: Caller) -> list[Match]:
-    """The counters of one request. Charge them together, with `algorithms.evaluate_all`."""
-    return [found for rule in rules if (found := rule.match(caller)) is not None]
+def matches(rules: Collection[Rule], caller: Caller) -> list[Match]:
+    """The counters of one request. Charge them together, with `algorithms.evaluate_all`.
+
+    Raises: InvalidArgument, if the request may escape a policy only by the form of its endpoint."""
+    found = [match for rule in rules if (match := rule.match(caller)) is not None]
+    if caller.endpoint and not is_request(caller.endpoint) and all(each.is_shadow for each in found):
+        for rule in rules:
+            if rule.policy.endpoints and not rule.policy.is_shadow:
+                raise InvalidArgument(
+                    f'endpoint must be a method and a path, like "POST /exports", because the policy '
+                    f"{rule.name} has patterns; got {caller.endpoint!r:.80}",
+                    field="endpoint",
+                )
+    return found

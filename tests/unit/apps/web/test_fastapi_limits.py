@@ -95,6 +95,16 @@ async def test_a_policy_by_user_without_a_user_is_logged_once(caplog, user):
     assert caplog.text.count("api needs the user") == 1
 
 
+async def test_without_a_user_function_policies_by_user_count_addresses():
+    with LiveCluster(1) as cluster:
+        cluster.put_policy("api", {"by": "user", "rate": "2/hour"})
+        async with AsyncClient(*cluster.endpoints) as kv, AsyncLimiter(kv) as limiter:
+            while not limiter.has_policies:
+                await limiter.check()
+            apps = app_with(limit_fastapi(limiter)), LimitASGI(app_with(limit_fastapi("9/hour")), limiter)
+            assert [(await get(app, "ann"))[0] for app in apps * 2] == [200, 200, 429, 429]
+
+
 async def test_a_skipped_endpoint_runs_no_dependency_of_the_limit():
     seen = []
 

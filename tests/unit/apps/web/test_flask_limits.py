@@ -71,7 +71,7 @@ def test_a_user_of_flask_login_without_a_name_is_counted_by_its_id(name):
 
 def test_what_a_policy_of_the_endpoint_needs_and_cannot_get_is_logged_once(caplog):
     with LiveCluster(1) as cluster, Client(*cluster.endpoints) as kv:
-        policy = {"by": "user", "endpoints": ["/a"], "rate": "1/hour", "rates": {"tier:gold": 9}}
+        policy = {"by": "user", "endpoints": ["/a"], "rate": "1/hour", "rates": {"tier:gold": 9, "user:b": 9}}
         cluster.put_policy("api", policy)
         limiter, app = Limiter(kv), flask.Flask(__name__)
         until(lambda: limiter.check() and limiter._rules())
@@ -81,6 +81,51 @@ def test_what_a_policy_of_the_endpoint_needs_and_cannot_get_is_logged_once(caplo
         for _ in range(2):
             app.test_client().get("/a")
     assert [caplog.text.count(f"api needs the {each}") for each in ("user", "tier", "key")] == [1, 1, 0]
+
+
+def test_without_a_user_function_policies_by_user_count_addresses(caplog):
+    def statuses(path, *senders, **options):
+        app = flask.Flask(__name__)
+        if path == "/view":
+            app.get(path)(limit_flask(limiter, **options)(lambda: "hello"))
+        else:
+            app.get(path)(lambda: "hello")
+            app.wsgi_app = LimitWSGI(app.wsgi_app, limiter, **options)
+        environs = [{"REMOTE_ADDR": peer, "HTTP_X_FORWARDED_FOR": hops} for peer, hops in senders]
+        return [app.test_client().get(path, environ_base=each).status_code for each in environs]
+
+    direct = [(f"192.0.2.{n}", "") for n in (1, 2, 1)]
+    proxied = [("10.0.0.1", f"192.0.2.{n}") for n in (3, 4, 3)]
+    with LiveCluster(1) as cluster, Client(*cluster.endpoints) as kv:
+        cluster.put_policy("api", {"by": ["user", "endpoint"], "rate": "1/hour"})
+        limiter = Limiter(kv)
+        until(lambda: limiter.check() and limiter._rules())
+        assert statuses("/all", *direct) == statuses("/view", *direct) == [200, 200, 429]
+        assert statuses("/all", *proxied, trusted_proxies=["10.0.0.0/8"]) == [200, 200, 429]
+        assert "needs" not in caplog.text
+        assert statuses("/all", *proxied) == [200, 429, 429]
+        assert caplog.text.count("behind the proxy at 10.0.0.1 share one limit") == 1
+        assert statuses("/all", *direct, user=None) == [200] * 3
+
+
+def test_a_limit_above_the_route_fails_but_a_view_may_be_routed_with_and_without_one():
+    app = flask.Flask(__name__)
+    app.testing = True
+
+    @limit_flask("1/hour")
+    @app.post("/login")
+    def login():
+        return "welcome"
+
+    def hello():
+        return "hello"
+
+    app.add_url_rule("/free", "free", hello)
+    app.add_url_rule("/limited", "limited", limit_flask("1/hour")(hello))
+    with pytest.raises(RuntimeError, match="put limit_flask below"):
+        app.test_client().post("/login")
+    paths = ("/free", "/limited") * 2
+    assert [app.test_client().get(path).status_code for path in paths] == [200, 200, 200, 429]
 
 
 @pytest.mark.parametrize("rates", [(2, 50, 60), (50, 2, 60), (50, 60, 2)])

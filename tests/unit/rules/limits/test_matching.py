@@ -180,3 +180,15 @@ def test_an_endpoint_needs_no_method_where_that_changes_no_verdict():
         rule("any-method", endpoints=["POST /exports", "/exports"]),
     ]
     assert [each.policy for each in matches(rules, caller(user="ann", endpoint="/exports"))] == ["any-method"]
+
+
+@pytest.mark.parametrize("endpoint", ["POST http://shop.example/exports", "POST exports", "exports"])
+def test_an_endpoint_that_is_no_path_is_refused_if_it_escapes_all_policies(endpoint):
+    sender, exports = caller(user="ann", endpoint=endpoint), rule(endpoints=["POST /exports"])
+    for rules in ([exports], [exports, rule("all", shadow=True)], [rule("ip", by="ip"), exports]):
+        with pytest.raises(InvalidArgument, match="must be a method and a path"):
+            matches(rules, sender)
+    assert len(matches([exports, rule("all")], sender)) == 1
+    assert not matches([rule(by="ip"), rule(endpoints=["/exports"], shadow=True)], sender)
+    for other in (None, "OPTIONS *", "GET /other", "/other"):
+        assert not matches([exports], caller(user="ann", endpoint=other))

@@ -9,6 +9,7 @@ from kvstore.rules.limits.policy import (
     as_written,
     document_of,
     parse_limit,
+    parse_new_policy,
     parse_own_limit,
     parse_policies,
     parse_policy,
@@ -218,3 +219,21 @@ def test_an_algorithm_is_accepted_by_its_usual_name_and_stored_by_its_own(usual,
 def test_a_name_that_fits_both_sliding_windows_is_refused_with_the_choice(name):
     with pytest.raises(InvalidArgument, match=r"sliding-log \(an exact .* or sliding-counter \(an approx"):
         parse_limit({"rate": "5/s", "algorithm": name})
+
+
+@pytest.mark.parametrize(
+    ("fields", "field"),
+    [
+        ({"endpoints": []}, "endpoints"),
+        ({"endpoints": ""}, "endpoints"),
+        ({"rate": 10.000}, "rate"),
+        ({"algorithm": "token-bucket", "burst": 10.000}, "burst"),
+        ({"rates": {"tier:gold": 10.000}}, "rates.tier:gold"),
+    ],
+)
+def test_slips_are_refused_in_a_new_policy_but_a_stored_one_loads(fields, field):
+    document = {"by": "all", "rate": 10, "period": "hour"} | fields
+    with pytest.raises(InvalidArgument) as raised:
+        parse_new_policy(document)
+    assert raised.value.fields["field"] == field
+    assert (parse_policy(document).rate, parse_policy(document).endpoints) == (10, ())
