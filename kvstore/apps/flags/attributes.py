@@ -12,17 +12,18 @@ from typing import Any, Final
 from uuid import UUID
 
 from kvstore.rules.experiments.targeting import (
+    BY_VALUE,
     COLLECTION,
     MET_BY_ABSENCE,
     ORDERS,
     PLAIN,
     Condition,
+    spelt_by,
     types_for,
 )
 
 WARNED_MAX: Final = 1000
 """How many conditions and types are remembered, so that each is logged only once."""
-_BY_VALUE: Final = frozenset({"eq", "ne", "in", "not_in", "contains", *ORDERS})
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d(?P<time>[Tt ].+)?")
 _UUID: Final = re.compile(r"(urn:uuid:)?\{?[0-9a-f]{8}(-?[0-9a-f]{4}){4}[0-9a-f]{8}\}?", re.IGNORECASE)
 
@@ -44,14 +45,14 @@ class Attributes:
             types = self._types[id(condition)] = types_for(condition)
         if not isinstance(given, COLLECTION):
             value = self._value_for(condition, given)
-            strange = [] if isinstance(value, types) else [given]
+            strange = [] if _is_comparable(value, types) else [given]
         elif condition.operator != "contains" and condition.operator not in MET_BY_ABSENCE:
             value, strange = given, [given]
         elif set(map(type, given)).issubset(types):
             return given
         else:
             value = [self._value_for(condition, each) for each in given]
-            strange = [each for each in value if not isinstance(each, (*types, type(None)))]
+            strange = [each for each in value if each is not None and not _is_comparable(each, types)]
         if strange:
             found = type(strange[0]).__name__
             _warn_once(self._experiment, condition.attribute, condition.operator, found, types)
@@ -61,7 +62,7 @@ class Attributes:
         """Convert a value for the condition. Conditions compare text, but a date or UUID has many spellings.
         So a value that equals the condition's is converted to the condition's own spelling. Any other value
         becomes a text that sorts correctly before or after the condition's."""
-        if not isinstance(given, date | UUID) or condition.operator not in _BY_VALUE:
+        if not isinstance(given, date | UUID) or condition.operator not in BY_VALUE:
             return plain_value(given)
         if (written := self._written.get(id(condition))) is None:
             written = self._written[id(condition)] = _written_in(condition)
@@ -75,6 +76,10 @@ class Attributes:
                     if type(value) is type(bound):
                         return "" if value < bound else f"{text}+"
         return plain_value(given)
+
+
+def _is_comparable(value: Any, types: tuple[type, ...]) -> bool:
+    return isinstance(value, types) or (isinstance(value, str) and spelt_by(value) is not None)
 
 
 def _written_in(condition: Condition) -> dict[Any, str]:

@@ -55,8 +55,16 @@ class Target:
 
 def types_for(condition: Condition) -> tuple[type, ...]:
     """The types of the single values that the condition can compare."""
-    wanted = set(map(type, condition.wanted if isinstance(condition.wanted, list) else [condition.wanted]))
-    return ((str,) if str in wanted else ()) + ((int, float, bool) if wanted - {str} else ())
+    values = _listed(condition.wanted)
+    wanted = set(map(type, values))
+    takes_numbers = wanted - {str} or (
+        condition.operator in BY_VALUE and any(spelt_by(each) is not None for each in values)
+    )
+    return ((str,) if str in wanted else ()) + ((int, float, bool) if takes_numbers else ())
+
+
+def _listed(wanted: Any) -> list[Any]:
+    return wanted if isinstance(wanted, list) else [wanted]
 
 
 def _one_of(wanted: Sequence[Any]) -> Meets:
@@ -66,12 +74,40 @@ def _one_of(wanted: Sequence[Any]) -> Meets:
     return lambda found: isinstance(found, PLAIN) and found in values
 
 
+def _in_either_form(ready: Callable[[Any], Meets]) -> Callable[[Any], Meets]:
+    """Extends a test for equality, so that 7 meets "7", and "7" meets 7. Two texts must still be the same."""
+
+    def extended(wanted: Any) -> Meets:
+        is_listed, values = ready(wanted), _listed(wanted)
+        has_numbers = not all(isinstance(each, str) for each in values)
+        spelt = dict.fromkeys(spelt_by(each) for each in values if isinstance(each, str))
+        spelt.pop(None, None)
+
+        def meets(found: Any) -> bool:
+            if isinstance(found, str):
+                return is_listed(found) or (has_numbers and is_listed(spelt_by(found)))
+            return is_listed(found) or (isinstance(found, PLAIN) and found in spelt)
+
+        return meets
+
+    return extended
+
+
 def _ordered(compare: Callable[[Any, Any], bool]) -> Callable[[Any], Meets]:
-    """Text is compared only with text, and numbers with numbers. Any other value fails the condition."""
+    """Two texts are compared as text. Beside a number, a text counts as the number that it spells. Any other
+    value fails the condition."""
 
     def ready(wanted: Any) -> Meets:
-        kind = str if isinstance(wanted, str) else int | float
-        return lambda found: isinstance(found, kind) and compare(found, wanted)
+        bound = spelt_by(wanted) if isinstance(wanted, str) else wanted
+
+        def meets(found: Any) -> bool:
+            if isinstance(found, str):
+                if isinstance(wanted, str):
+                    return compare(found, wanted)
+                found = spelt_by(found)
+            return bound is not None and isinstance(found, int | float) and compare(found, bound)
+
+        return meets
 
     return ready
 
@@ -86,11 +122,12 @@ def _as_versions(compare: Callable[[Any, Any], bool]) -> Callable[[Any], Meets]:
 
 def _contains(wanted: Any) -> Meets:
     """Tests for a substring of a text, or for an element of a list."""
+    is_equal = _in_either_form(_equals)(wanted)
 
     def meets(found: Any) -> bool:
         if isinstance(found, str):
             return isinstance(wanted, str) and wanted in found
-        return isinstance(found, COLLECTION) and wanted in found
+        return isinstance(found, COLLECTION) and any(map(is_equal, found))
 
     return meets
 
@@ -98,18 +135,10 @@ def _contains(wanted: Any) -> Meets:
 def _not(ready: Callable[[Any], Meets]) -> Callable[[Any], Meets]:
     """Negates an operator, as `not_in` negates `in`. A list meets the negated condition only if none of its
     elements is excluded. A value of a type that cannot be compared never meets it, because that value might
-    represent an excluded value. For the same reason, 7 excludes "7", and "7" excludes 7."""
+    represent an excluded value."""
 
     def negated(wanted: Any) -> Meets:
-        is_listed, values = ready(wanted), wanted if isinstance(wanted, list) else [wanted]
-        has_numbers = not all(isinstance(each, str) for each in values)
-        spelt = dict.fromkeys(_spelt_by(each) for each in values if isinstance(each, str))
-        spelt.pop(None, None)
-
-        def is_excluded(found: Any) -> bool:
-            if isinstance(found, str):
-                return is_listed(found) or (has_numbers and is_listed(_spelt_by(found)))
-            return is_listed(found) or found in spelt
+        is_excluded = _in_either_form(ready)(wanted)
 
         def meets(found: Any) -> bool:
             if isinstance(found, PLAIN):
@@ -123,7 +152,7 @@ def _not(ready: Callable[[Any], Meets]) -> Callable[[Any], Meets]:
     return negated
 
 
-def _spelt_by(text: str) -> float | None:
+def spelt_by(text: str) -> float | None:
     """The number or boolean that a text spells, as in a URL or a form."""
     if found := _NUMBER.fullmatch(text):
         return float(text) if found[1] else int(text)
@@ -143,9 +172,9 @@ VERSIONS: Final = {
     "version_ge": _as_versions(operator.ge),
 }
 OPERATORS: Final[dict[str, Callable[[Any], Meets]]] = {
-    "eq": _equals,
+    "eq": _in_either_form(_equals),
     "ne": _not(_equals),
-    "in": _one_of,
+    "in": _in_either_form(_one_of),
     "not_in": _not(_one_of),
     "lt": _ordered(operator.lt),
     "le": _ordered(operator.le),
@@ -158,4 +187,5 @@ OPERATORS: Final[dict[str, Callable[[Any], Meets]]] = {
 }
 MET_BY_ABSENCE: Final = frozenset({"ne", "not_in", "version_ne"})
 ORDERS: Final = frozenset({"lt", "le", "gt", "ge"})
+BY_VALUE: Final = frozenset({"eq", "ne", "in", "not_in", "contains", *ORDERS})
 AFFIXES: Final = frozenset({"starts_with", "ends_with"})

@@ -39,6 +39,12 @@ def validate_definition(definition: Definition, at: str = "", *, is_by_hand: boo
     errors. With `is_by_hand`, the slips of templates and of YAML are refused too."""
     if definition.enabled is False:
         return
+    if {each.name: each.value for each in definition.variants} == {"on": "on", "off": "off"}:
+        raise field_error(
+            f"{at}variants",
+            ': the values would be the texts "on" and "off", so the flag would be enabled for no user. Write '
+            "{enabled: true, traffic: 50%}, or give each variant a value, like on: {weight: 50, value: true}",
+        )
     for traffic in definition.by_traffic():
         is_own = traffic in definition.rule_traffic
         owner = f"{_place_of(definition, definition.rule_traffic.index(traffic))}." if is_own else ""
@@ -190,7 +196,8 @@ def _check_user(operator: str, wanted: Any, at: str) -> None:
 
 
 def _can_be_met(conditions: dict[str, Any]) -> bool:
-    """Returns False only if it is certain that no value meets all these conditions on one attribute."""
+    """Returns False only if it is certain that no value meets all these conditions on one attribute, unless
+    it is read both as text and as a number."""
     if "eq" in conditions or "in" in conditions:
         return _is_met_by_any(conditions, [conditions["eq"]] if "eq" in conditions else conditions["in"])
     bounds = {operator: conditions[operator] for operator in conditions if operator in ORDERS}

@@ -79,8 +79,15 @@ def test_a_version_is_excluded_if_it_comes_as_a_number(meets):
     assert [meets({"version_ne": "2.10"}, each) for each in (2.10, 3)] == [False, True]
 
 
-@pytest.mark.parametrize(("written", "given"), [(7, "7"), ("7", 7), ("ON", True)])
-def test_text_equals_no_number_but_not_silently(meets, caplog, written, given):
+@pytest.mark.parametrize(("written", "given"), [(7, "7"), ("7", 7), (True, "true"), (1.5, "1.50")])
+def test_a_text_equals_what_it_spells(meets, caplog, written, given):
+    assert meets({"in": [written]}, given)
+    assert meets({"eq": written}, given)
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(("written", "given"), [(7, "seven"), ("seven", 7), ("ON", True)])
+def test_other_text_equals_no_number_but_not_silently(meets, caplog, written, given):
     assert not meets({"in": [written]}, given)
     assert f"but got a value of the type {type(given).__name__}" in caplog.text
 

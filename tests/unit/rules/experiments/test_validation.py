@@ -111,3 +111,10 @@ def test_a_target_that_nobody_can_meet_is_refused(target):
 )
 def test_a_target_that_somebody_meets_is_taken(conditions, value):
     assert Experiment("e", checked(target={"x": conditions})).assign("ann", {"x": value}).is_exposed
+
+
+def test_the_variants_on_and_off_need_values():
+    with pytest.raises(InvalidArgument, match="enabled: true, traffic: 50%"):
+        checked(variants={"on": 50, "off": 50})
+    checked(variants={"on": {"weight": 50, "value": True}, "off": {"weight": 50, "value": False}})
+    checked(variants={"on": 1, "off": 1, "auto": 1})
