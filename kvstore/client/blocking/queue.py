@@ -120,8 +120,8 @@ class Queue(QueueCommands[Job]):
         Args:
             time_limit: a job that takes longer fails: its item goes back, `job.lost` is set, and it can no
                 longer be acknowledged. Its thread takes no item until the handler returns, but a stop does
-                not wait for it. If all threads are stuck like that for two seconds, the call raises
-                TimeoutError.
+                not wait for it. Meanwhile, further deliveries of that item to this worker fail without
+                running. If all threads are stuck like that for two seconds, the call raises TimeoutError.
         """
         Worker(self, handler, concurrency, time_limit).run()
 

@@ -100,8 +100,9 @@ def test_a_late_thread_loses_its_job_and_is_not_waited_for(cluster, monkeypatch)
     with Client(*cluster.endpoints, timeout=60) as kv:
         queue = kv.queue("q", ttl=600, retry_after=0, max_deliveries=3)
         queue.put("1")
-        with pytest.raises(TimeoutError, match="all threads"):
-            queue.work(hang, concurrency=2, time_limit=0.01)
+        for _ in range(2):
+            with pytest.raises(TimeoutError, match="all threads"):
+                queue.work(hang, concurrency=1, time_limit=0.01)
         queue.work(hang, concurrency=2, time_limit=0.01)
         assert [(job.deliveries, job.lost.is_set()) for job in late] == [(1, True), (2, True), (3, True)]
         for end in (late[2].ack, lambda: kv.commit([], [op.ack(late[2])])):
@@ -110,6 +111,31 @@ def test_a_late_thread_loses_its_job_and_is_not_waited_for(cluster, monkeypatch)
         may_end.set()
         until(queue.dead_letters)
         assert "time limit of 0.01 s" in queue.dead_letters()[0].error
+
+
+@pytest.mark.parametrize(("stuck_s", "ran"), [(0, [1]), (600, [1, 2, 3, 4])])
+def test_an_item_holds_one_thread_at_most(cluster, monkeypatch, stuck_s, ran):
+    """With `stuck_s`, each late thread returns once its delivery has ended in the store."""
+    monkeypatch.setattr("kvstore.client.blocking.worker.STUCK_S", stuck_s)
+    deliveries, may_end = [], threading.Event()
+
+    def hang(job):
+        deliveries.append(job.deliveries)
+        job.lost.wait()
+        if stuck_s:
+            until(lambda: all(each.deliveries > job.deliveries for each in queue.running()))
+        else:
+            may_end.wait()
+
+    with Client(*cluster.endpoints, timeout=60) as kv, ThreadPoolExecutor() as threads:
+        queue = kv.queue("q", ttl=600, retry_after=0, max_deliveries=4)
+        queue.put("hangs")
+        working = threads.submit(queue.work, hang, concurrency=2, time_limit=0.01)
+        until(lambda: working.done() or queue.dead_letters())
+        queue.stop()
+        may_end.set()
+        working.result()
+    assert deliveries == ran
 
 
 async def test_a_late_coroutine_is_cancelled_and_its_slot_goes_on(cluster):
