@@ -1,13 +1,17 @@
 """Work queues in a restore."""
 
+from datetime import datetime, timedelta
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.backup import scratch
 from kvstore.backup.archive import replay
 from kvstore.backup.full import restoring
+from kvstore.backup.full.files import read_manifest
 from kvstore.backup_format.changes import Cut, Keys, Position, ShardPosition
+from kvstore.backup_format.manifest import MANIFEST, encode
 from kvstore.client import Client
 from kvstore.errors import InvalidArgument
 from kvstore.placement.hashing import ShardMap
@@ -66,6 +70,28 @@ def test_holds_and_delays_go_on_after_a_restore_that_was_repeated(run, new, toke
         with mail.take(wait=0) as job:
             assert (job.value, job.deliveries) == (b"failing", 1)
         assert (mail.peek(), mail.info().held) == (None, 1)
+
+
+@pytest.mark.parametrize("shifts", [False, True])
+def test_a_delay_runs_on_while_its_backup_ages(run, cluster, new, tmp_path, shifts):
+    with Client(*cluster.endpoints) as kv:
+        for value, delay in (("due", "1h"), ("later", "5h")):
+            kv.queue("q").put(value, delay=delay)
+    assert run("backup", "create", str(tmp_path)).exit_code == 0
+    manifest = read_manifest(tmp_path)
+    created = datetime.fromisoformat(manifest.created) - timedelta(hours=2)
+    (tmp_path / MANIFEST).write_bytes(encode(replace(manifest, created=created.isoformat())))
+    done = run(
+        "backup", "restore", str(tmp_path), "--endpoints", new.endpoints[0], *["--shift-deadlines"] * shifts
+    )
+    assert done.exit_code == 0, done.stderr
+    with Client(*new.endpoints) as kv:
+        assert [round(each.due_in_s / 3600) for each in kv.queue("q").delayed()] == (
+            [1, 5] if shifts else [3]
+        )
+        if not shifts:
+            with kv.queue("q").take(wait=0) as job:
+                assert job.text == "due"
 
 
 def test_a_moment_of_an_archive_has_all_holds_by_one_clock():
