@@ -15,7 +15,7 @@ from kvstore.node.disk.overdue import Overdue
 from kvstore.node.meta import balancer
 from kvstore.node.replication.disk_guard import DiskGuard
 from kvstore.node.replication.routing.router import Router
-from kvstore.ports.redis.service.execution import celery
+from kvstore.ports.redis.service.execution import job_pops
 from kvstore.service.backup.full import Backups
 from kvstore.store.kv import compaction
 from tests.sim.planted.plant import planted
@@ -188,7 +188,7 @@ CELERY = "tests/sim/stories/repair/test_paced_deletes.py::test_celery_"
     sign="job is lost",
 )
 def celery_record_is_refused() -> Iterator[None]:
-    with patch.object(celery, "records_job", lambda command: False):
+    with patch.object(job_pops, "records_job", lambda command: False):
         yield
 
 
@@ -199,5 +199,5 @@ def celery_record_is_refused() -> Iterator[None]:
     sign="without room",
 )
 def celery_pop_is_free() -> Iterator[None]:
-    with patch.object(celery, "pops_job", lambda command, reply: False):
+    with patch.object(job_pops, "pops_job", lambda command, reply: False):
         yield

@@ -128,6 +128,26 @@ def test_moves_work_in_a_full_redis_database_but_cannot_grow_it_without_bound() 
     assert full < _used(script)[0] <= 1.1 * full + 3000
 
 
+@pytest.mark.parametrize(
+    ("pop", "record"),
+    [
+        ("BLPOP rq:queue:high rq:queue:q 1", ("HSET rq:execution:j id j", "ZADD rq:wip:q 1 j", "SADD w j")),
+        ("BRPOP rq:queue:q 1", ("ZADD index 1 t", 'HSET held t [{"delivery_tag":"t"}]')),
+    ],
+    ids=["RQ", "Celery"],
+)
+def test_at_a_full_quota_a_job_is_popped_only_if_its_worker_can_record_it(pop, record) -> None:
+    script = RedisScript()
+    script.replies(script.begin(N2, "RPUSH rq:queue:q" + ' {"delivery_tag":"t"}' * 2, f"SET a {'x' * 2000}"))
+    _set(script, redis=0, max_bytes=1000)
+    assert script.say(N2, multi("ZADD other 1 j", "SADD w j")).startswith(b"-OOM")
+    assert b"delivery_tag" in script.say(N2, pop)
+    assert script.say(N2, multi(*record)).startswith(b"*")
+    with patch.object(ledger, "MOVE_SLACK", Use(0, 0)):
+        assert script.say(N2, pop).startswith(b"-OOM")
+    assert script.say(N2, "LLEN rq:queue:q") == b":1\r\n"
+
+
 @pytest.mark.slow
 def test_a_consumer_group_drains_a_full_redis_database() -> None:
     script = RedisScript()
