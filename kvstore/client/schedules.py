@@ -34,6 +34,8 @@ class Schedule:
     """The first slot that has no job yet, in UTC."""
     due_in_s: float
     """The seconds until `next_slot`, by the cluster's clock. Far below 0, no worker can put its jobs."""
+    is_declared: bool = True
+    """Whether a program has declared it in the last 20 s. If not, none is running, and no job is put."""
 
 
 class Declared(NamedTuple):
@@ -102,6 +104,7 @@ def _schedule(fields: dict[str, Any], namespace: str = "") -> Schedule:
             fields["last_slot"] and datetime.fromisoformat(fields["last_slot"]),
             datetime.fromisoformat(fields["next_slot"]),
             codec.integer(fields, "due_in_ms") / 1000,
+            fields.get("is_declared") is not False,  # Release 0.10 does not say.
         )
     except KeyError, TypeError, ValueError:
         raise Garbled("expected a schedule") from None

@@ -43,6 +43,7 @@ from kvstore.wire.cache_messages import (
 )
 from kvstore.wire.link_messages import LaneProbe, LaneReport, Relayed
 from kvstore.wire.rollback_messages import LogEnd, LogEndsReply, LogEndsRequest, Marks
+from kvstore.wire.schedule_messages import ScheduleReply, ScheduleRequest
 from kvstore.wire.scrub_messages import ScrubReply, ScrubRequest, TabletNotice
 from kvstore.wire.snapshot_messages import (
     SnapshotChunk,
@@ -180,6 +181,8 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.PredictedClock(SHARD, Term(7), 1_800_000, True),
     peer.WithdrawWrite(77),
     ForwardTurn(78, ShardId(3), TurnRequest("ann", "t1", [b"a", b"b"], 500, True), 700),
+    ScheduleRequest(79, (b"12345678",)),
+    ScheduleReply(79, 1_800_000_000_000, (b"12345678",)),
     peer.MetricsRequest(7),
     peer.MetricsReply(7, b'kv_keys{node="n1+2"} 1.0\n'),
 ]

@@ -132,6 +132,7 @@ node.replication.log_writer: INLINE_BYTES_MAX
 node.replication.state_hashes: SENT_MAX
 node.replication.vitals: SYNCS_MIN
 base.runtime.batching: WRITES_MIN
+node.schedule_survey: DECLARED_MAX
 node.scrub.exchange: LOADED_BYTES_MAX RUNNING_MAX WAITING_MAX
 node.scrub.reading: REST_S_MAX
 node.settings_of: LINK_CHECK_MS_MIN

@@ -339,7 +339,7 @@ def _clear_dead(settings: Settings, call: ApiCall[int], item_id: int | None, is_
 @click.argument("schedule_name", metavar="SCHEDULE")
 @value_argument()
 @click.option("--every", type=DURATION, help="An interval of whole seconds.")
-@click.option("--cron", metavar="EXPRESSION", help="In place of --every: five fields, as in a crontab.")
+@click.option("--cron", metavar="EXPRESSION", help="In place of --every: an expression as in a crontab.")
 @click.option("--timezone", metavar="ZONE", help="That of --cron, like UTC or Europe/Berlin.")
 @click.option("--once", is_flag=True, help="Put the item only if a slot is due now, and exit.")
 def schedule(
@@ -384,8 +384,8 @@ def schedule(
 @queue.command("schedules", short_help="List the schedules of periodic jobs.")
 @click.argument("prefix", default="")
 def schedules(settings: Settings, prefix: str) -> None:
-    """List the schedules of the queues whose names begin with PREFIX. If NEXT_SLOT is long past, no worker
-    declares the schedule, or the queue refuses its jobs.
+    """List the schedules of the queues whose names begin with PREFIX. A schedule puts jobs only while a
+    running program declares it, which IS_DECLARED shows.
 
     \b
     Examples:
@@ -394,8 +394,10 @@ def schedules(settings: Settings, prefix: str) -> None:
     """
     with settings.client() as client:
         rows = list(map(_schedule_fields, client.schedules(prefix)))
-    columns = ("queue", "name", "every_s", "cron", "timezone", "last_slot", "next_slot")
+    columns = ("queue", "name", "every_s", "cron", "timezone", "last_slot", "next_slot", "is_declared")
     settings.show_rows("schedules", rows, columns)
+    if idle_count := sum(not row["is_declared"] for row in rows):
+        settings.hint(f"no running program declares {idle_count} of these schedules, so they put no jobs")
 
 
 def _schedule_fields(found: Schedule) -> dict[str, Any]:

@@ -38,8 +38,8 @@ def doctor(settings: Settings, backups: Path | None, age_s: float, shows_links: 
     """Observe the cluster for a second and print one line per check, with a remedy for each problem. Checks
     nodes, links, leaders and what they avoid, whether the store is serving, replicas and their number,
     splits, lag, transactions, disk space, sync times, processor, open files, clocks, versions, interpreter,
-    settings, ports, authentication, backups, and whether a shard depends on one zone or machine. Changes
-    nothing.
+    settings, ports, authentication, backups, schedules, and whether a shard depends on one zone or machine.
+    Changes nothing.
 
     Exits 7 if a check fails. Warnings do not affect the exit code.
 
@@ -89,12 +89,14 @@ def _examine(before: ClusterSample, client: Client, settings: Settings) -> list[
 def _stored(client: Client, now: ClusterSample) -> list[Finding]:
     """These checks scan all shards. Without a leader, each scan would last until its timeout."""
     # These modules are imported here, because they are slow to load and --help does not need them.
-    from kvstore.cli.monitoring import stored_experiments, stored_patterns
+    from kvstore.cli.monitoring import stored_experiments, stored_patterns, stored_schedules
 
+    # No program can declare a schedule at a standby.
+    kinds = [stored_patterns, stored_experiments, *([] if now.cluster.standby else [stored_schedules])]
     if now.cluster.shards_without_leader:
         found, step = "not checked, because a shard has no leader", "run doctor again when all shards answer"
-        return [Finding(each.CHECK, WARNING, found, step) for each in (stored_patterns, stored_experiments)]
-    return [stored_patterns.check(client), stored_experiments.check(client)]
+        return [Finding(each.CHECK, WARNING, found, step) for each in kinds]
+    return [each.check(client) for each in kinds]
 
 
 def _authentication(client: Client, now: ClusterSample) -> Finding:

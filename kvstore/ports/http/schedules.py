@@ -12,7 +12,7 @@ from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.queues import queue_of, reply_to_write
 from kvstore.ports.http.routes import IDENTITY, Parameter, Routes
 from kvstore.service.coordination.schedules import Schedule
-from kvstore.service.coordination.slots import EVERY_S_MAX, EVERY_S_MIN, Timing, time_text
+from kvstore.service.coordination.slots import EVERY_S_MAX, EVERY_S_MIN, Timing, plain_cron, time_text
 
 routes = Routes()
 
@@ -38,6 +38,7 @@ class ScheduleState(TypedDict):
     last_slot: str | None
     next_slot: str
     due_in_ms: int
+    is_declared: bool
 
 
 class Declared(ScheduleState):
@@ -63,13 +64,14 @@ class ScheduleRemoved(TypedDict):
     errors=(404, 409, 412, 413, 415, 421, 429, 501, 503, 504, 507),
 )
 async def schedule_put(exchange: Exchange, name: str, schedule: str) -> None:
-    """Declare a schedule of a queue, and put its job if a slot is due. Repeat it after `due_in_ms`."""
+    """Declare a schedule of a queue, and put its job if a slot is due. Repeat it after `due_in_ms`, or
+    after 10 s if that is sooner."""
     queue = queue_of(exchange, name)
     body = exchange.body(Declaration, 'an object with "value", and "every" or "cron"')
     found, item_id = await exchange.service.schedules.declare(
         queue,
         api.percent_decoded(schedule, "the schedule's name"),
-        Timing(_every_s(body.every), body.cron, body.timezone),
+        Timing(_every_s(body.every), body.cron and plain_cron(body.cron), body.timezone),
         bytes_of(body.value, body.value_b64, "value", "$"),
         if_exists=body.if_exists,
     )
@@ -106,7 +108,7 @@ async def schedule_delete(exchange: Exchange, name: str, schedule: str) -> None:
     errors=(413, 421, 501, 503, 504),
 )
 async def schedule_list(exchange: Exchange) -> None:
-    """List schedules, with their last and next slots."""
+    """List schedules, with their last and next slots, and whether a program declares them."""
     prefix, cursor = (exchange.query.get(name) or b"" for name in ("prefix", "cursor"))
     found, following = await exchange.service.schedules.page(exchange, prefix, cursor)
     exchange.reply(SchedulePage(schedules=list(map(_shown, found)), next=following))
@@ -132,4 +134,5 @@ def _shown(schedule: Schedule) -> ScheduleState:
         last_slot=None if record.last_slot_s is None else time_text(record.last_slot_s),
         next_slot=time_text(schedule.next_slot_s),
         due_in_ms=schedule.due_in_ms,
+        is_declared=schedule.is_declared,
     )

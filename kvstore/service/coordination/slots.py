@@ -4,6 +4,7 @@ A *slot* is a moment at which a schedule wants a job. A schedule's record says u
 settled. That time only grows, so no slot is due twice.
 """
 
+import re
 from bisect import bisect_right
 from datetime import UTC, datetime
 from functools import cache
@@ -28,6 +29,17 @@ time is short, so that a new nightly job does not run for the night before."""
 _ODD_ZONES: Final = frozenset({"Australia/LHI", "Australia/Lord_Howe", "NZ-CHAT", "Pacific/Chatham"})
 """Time zones whose daylight saving does not shift by a whole hour at a full hour. For an expression that
 follows the real time, the library cronsim loses slots there, or never returns."""
+_ALIASES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+_UP_TO_SUNDAY: Final = re.compile(r"(?i)\b(MON|TUE|WED|THU|FRI|SAT|[1-6])-(?:SUN|0)\b(?=\S*\s*$)")
+_FIELD_SIZES: Final = {"minute": 60, "hour": 24, "day of the month": 31, "month": 12, "day of the week": 7}
 
 type _Time = Annotated[int, msgspec.Meta(ge=0, lt=2**37)]
 
@@ -59,6 +71,15 @@ class Timing(msgspec.Struct, frozen=True, omit_defaults=True):
         elif self.timezone in _ODD_ZONES and any(each.startswith("*") for each in self.cron.split()[:2]):
             raise InvalidArgument(f"in {self.timezone}, the minute and hour of `cron` must not begin with *")
 
+    def check_steps(self) -> None:
+        """Refuse a step like `*/90` minutes. Creation allows it, because a stored schedule may have one."""
+        for (name, size), field in zip(_FIELD_SIZES.items(), (self.cron or "").split(), strict=False):
+            if any(int(step) > size for step in re.findall(r"/([0-9]+)", field)):
+                raise InvalidArgument(
+                    f"the {name} of `cron` is {field!a}, but its steps start anew after {size}, so the job "
+                    "would run more often than that. For an interval, use `every`"
+                )
+
     def after(self, time_s: int) -> int:
         """Return the first slot after this time. Raises: InvalidArgument for a wrong cron expression."""
         if self.every_s is not None:
@@ -84,6 +105,13 @@ class Timing(msgspec.Struct, frozen=True, omit_defaults=True):
         # latest time whose next slot is still within the range.
         times = range(first_s, until_s)
         return [first_s, self.after(times[bisect_right(times, until_s, key=self.after) - 1])]
+
+
+def plain_cron(text: str) -> str:
+    """Spell out what other crons accept: an alias like `@daily`, or a range of days like `SAT-SUN`."""
+    if len(text) > CRON_CHARS_MAX:
+        return text
+    return _ALIASES.get(text.strip().lower()) or _UP_TO_SUNDAY.sub(r"\1-7", text)
 
 
 class Slots(NamedTuple):

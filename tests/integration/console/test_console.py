@@ -67,7 +67,7 @@ def test_the_overview_has_the_checks_of_doctor_and_the_load_of_other_nodes(page,
     page.goto("#/overview")
     expect(page.locator(".map .leader")).to_have_count(5)
     doctor = {each["check"] for each in json.loads(kvctl(cluster, "doctor", "-o", "json").stdout)["checks"]}
-    only_in_kvctl = {"patterns", "experiments", "authentication", "backup"}
+    only_in_kvctl = {"patterns", "experiments", "schedules", "authentication", "backup"}
     assert {*page.locator(".checks b, .findings b").all_inner_texts()} == doctor - only_in_kvctl
     expect(page.locator("main")).not_to_contain_text("not checked")
     rate = page.get_by_role("region", name="Operations").locator(".now b")

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from kvstore.errors import InvalidArgument
-from kvstore.service.coordination.slots import Record, Slots, Timing, record_in, time_text
+from kvstore.service.coordination.slots import Record, Slots, Timing, plain_cron, record_in, time_text
 
 DAY = 86_400
 
@@ -111,3 +111,25 @@ def test_an_expression_that_the_library_cannot_follow_through_a_change_of_the_cl
     assert Timing(cron="15 3 * * *", timezone=zone).after(at("2027-04-03T12:00:00")) < at(
         "2027-04-04T00:00:00"
     )
+
+
+@pytest.mark.parametrize(
+    ("cron", "days"),
+    [
+        ("@weekly", [3, 10]),
+        ("0 8 * * SAT-SUN", [2, 3, 9]),
+        ("0 8 * * 3,6-0", [2, 3, 6, 9]),
+        ("0 8 * * SUN-SUN", [3, 10]),
+        ("0 9 * * TUE#1", [5, 2]),
+    ],
+)
+def test_the_spellings_of_other_crons(cron, days):
+    timing, slot_s = Timing(cron=plain_cron(cron), timezone="UTC"), at("2027-01-01T00:00")
+    assert [int(time_text(slot_s := timing.after(slot_s))[8:10]) for _ in days] == days
+
+
+def test_a_step_must_not_exceed_its_field():
+    Timing(cron="*/60 */24 */31 */12 */7", timezone="UTC").check_steps()
+    for cron in ("*/90 * * * *", "0 1,*/48 * * *", "0 0 */45 * *", "0 0 1 */18 *", "0 0 * * */14"):
+        with pytest.raises(InvalidArgument, match="use `every`"):
+            Timing(cron=cron, timezone="UTC").check_steps()

@@ -10,6 +10,7 @@ import pytest
 from chaos.checkers.schedules import check_schedules, slots_of
 from chaos.history import History, Operation
 from kvstore.service.coordination import schedules
+from kvstore.service.coordination.slots import Timing
 from tests.sim.stages.mail import Mail
 from tests.sim.stages.script import N1, N2, N3
 from tests.sim.stages.standby import Mirror, Standby
@@ -96,13 +97,48 @@ def test_no_slot_is_put_twice_or_lost_through_kills_at_the_commit_and_a_split(se
 
 def test_nodes_whose_clocks_differ_put_no_slot_twice():
     mail = Mail(nodes=3)
-    for name, offset_s in ((N1, 2.5), (N2, -30.0)):
+    for name, offset_s in ((N1, 1.5), (N2, -1.5)):
         mail.process(name).runtime.wall_offset_s = offset_s
     workers = Workers(mail)
     mail.run(5.0)
     mail.process(N1).runtime.wall_offset_s = 0.0
     mail.run(8.0)
     assert len(workers.checked_jobs()) >= 9
+
+
+@pytest.mark.parametrize("offset_s", [30 * 86_400, -30 * 86_400, 50])
+def test_one_wrong_clock_among_three_puts_no_job_early_and_stops_no_schedule(offset_s):
+    mail, daily = Mail(nodes=3), {"path": "/v1/schedules/mail/daily", "every": "24h"}
+    declare(mail), declare(mail, **daily)
+    for wrong_s in (offset_s, 0):
+        mail.process(N1).runtime.wall_offset_s = wrong_s
+        declare(mail, path=f"/v1/schedules/mail/new{wrong_s}")
+        for _ in range(7):
+            mail.run(1.0)
+            assert declare(mail)["id"]
+            assert declare(mail, **daily)["id"] is None
+        assert declare(mail, N2, f"/v1/schedules/mail/new{wrong_s}")["id"]
+        assert abs(listed(mail)["schedules"][-1]["due_in_ms"]) < 3000
+
+
+def test_the_list_says_which_schedules_a_program_declares_at_any_node():
+    mail = Mail(nodes=3)
+    declare(mail, path="/v1/schedules/mail/ended", every="24h")
+    for _ in range(3):
+        declare(mail, N3, "/v1/schedules/mail/kept", every="24h")
+        mail.run(10.0)
+    found = {each["name"]: each["is_declared"] for each in listed(mail)["schedules"]}
+    assert found == {"ended": False, "kept": True}
+
+
+def test_a_stored_step_beyond_its_field_goes_on_until_its_program_starts_again(monkeypatch):
+    mail, cron = Mail(), {"every": None, "cron": "*/90 * * * *", "timezone": "UTC"}
+    with monkeypatch.context() as patch:
+        patch.setattr(Timing, "check_steps", lambda timing: None)
+        declare(mail, **cron)
+    assert declare(mail, **cron, if_exists=True)["cron"] == cron["cron"]
+    assert "use `every`" in declare(mail, **cron)["detail"]
+    assert declare(mail, **cron | {"cron": "@daily"})["cron"] == "0 0 * * *"
 
 
 def test_a_clock_that_was_far_ahead_is_reported_until_the_schedule_is_removed():

@@ -5,6 +5,7 @@ import os
 
 import pytest
 
+from kvstore.cli.monitoring import stored_schedules
 from kvstore.client import Client
 from kvstore.client.blocking.driver import Driver
 from tests.unit.cli.conftest import Run
@@ -82,6 +83,16 @@ def test_a_schedule_is_declared_listed_and_removed_and_left_out_of_an_export(run
     assert (done.stdout, "schedules are not exported" in done.stderr) == ("", True)
     assert "either" in run("queue", "schedule", "q", "never", "v").stderr
     assert [run("queue", "unschedule", "q", "new-year").exit_code for _ in "12"] == [0, 3]
+
+
+def test_the_list_and_doctor_say_that_no_program_declares_a_schedule(run: Run, monkeypatch) -> None:
+    run("queue", "schedule", "q", "nightly", "v", "--cron", "@daily", "--timezone", "UTC", "--once")
+    with Client.from_env() as kv:
+        for declared_s, state in ((600, "ok"), (0, "warning")):
+            monkeypatch.setattr("kvstore.node.schedule_survey.DECLARED_S", declared_s)
+            assert answer(run, "schedules")["schedules"][0]["is_declared"] == (state == "ok")
+            assert (finding := stored_schedules.check(kv)).state == state
+    assert "no running program declares nightly of queue q" in finding.found
 
 
 @pytest.mark.slow

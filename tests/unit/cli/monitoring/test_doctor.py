@@ -96,7 +96,7 @@ def test_nothing_is_asked_of_shards_without_a_leader() -> None:
     now = survey(shards_without_leader=[0], meta_leader=None)
     found = [*doctor._stored(None, now), doctor._authentication(None, now)]
     assert [each[:2] for each in found] == [
-        (name, WARNING) for name in ("patterns", "experiments", "authentication")
+        (name, WARNING) for name in ("patterns", "experiments", "schedules", "authentication")
     ]
     assert all("no leader" in each.found for each in found)
 
