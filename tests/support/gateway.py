@@ -142,9 +142,8 @@ async def gateway(
         idempotency=None if store is None else Idempotency(store, wall_s, random.getrandbits),
     )
     calls: list[GatewayCall] = []
-    chain = assemble(
-        parse(config, "gateway.yaml", environment or {}), parts, {} if jwt is None else {"jwt": jwt}
-    )
+    settings = parse(config, "gateway.yaml", environment or {})
+    chain = assemble(settings, parts, {} if jwt is None else dict.fromkeys(settings.jwt_sections, jwt))
     serving = Gateway(chain, loop.time, lambda call, now_s: calls.append(call), "test")
     limits = HttpLimits(sweep_s=0.02, linger_s=0.3)
     server = HttpServer(

@@ -13,6 +13,7 @@ from kvstore.client.transport.routes import addresses_of
 from kvstore.errors import InvalidArgument
 from kvstore.gateway import passport
 from kvstore.gateway.config.caller_checks import wrong_for_callers
+from kvstore.gateway.config.exposed_paths import exposed_paths
 from kvstore.gateway.config.route_checks import wrong_in_host, wrong_in_route
 from kvstore.gateway.settings import (
     QUEUE_WAIT_S_MAX,
@@ -86,6 +87,7 @@ def contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
     if not parsed.routes and not parsed.pages:
         yield "", "expected routes or pages: there is nothing to serve"
     yield from ((where, problem) for where, problem, is_missed in _without_effect(parsed) if is_missed)
+    yield from exposed_paths(parsed)
 
 
 def _wrong_in_store(parsed: Settings) -> Iterator[tuple[str, str]]:
