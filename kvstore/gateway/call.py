@@ -125,6 +125,8 @@ class GatewayCall:
     def end(self) -> None:
         # Break the reference cycles, so that the call is freed without the garbage collector.
         self.on_gone = self.on_maybe_gone = self.request.on_gone = self.request.on_end_of_input = None
+        if self.request.upload is not None:
+            self.request.upload.close()
         if self._undo is not None:
             for undo in self._undo:
                 undo()

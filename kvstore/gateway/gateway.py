@@ -8,7 +8,7 @@ from multidict import istr
 
 from kvstore.base.encoding.api import REQUEST_ID, problem
 from kvstore.base.http.messages import Headers, Request, Response
-from kvstore.errors import InvalidArgument, KvError, Unauthenticated
+from kvstore.errors import InvalidArgument, KvError, Unauthenticated, drop_frames
 from kvstore.gateway.backends.failures import BackendFailure
 from kvstore.gateway.call import GatewayCall, run_steps
 from kvstore.gateway.chain import Chain
@@ -67,6 +67,7 @@ class Gateway:
                 log.error("request %s failed: internal error", call.id, exc_info=error)
                 error = KvError("the gateway failed to handle this request; see its log")
             self._refuse(call, error)
+            drop_frames(error)
         call.end()
         self._on_finished(call, self._now())
 

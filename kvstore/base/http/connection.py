@@ -233,7 +233,7 @@ class Connection(tcp.Connection):
             request.ready = encoded
             return
         transport.write(encoded)
-        self.finish(request)
+        self.finish()
 
     def _announce_close(self, exchange: Exchange) -> None:
         """While the server stops: add `Connection: close` to this response, unless more requests follow."""
@@ -252,9 +252,9 @@ class Connection(tcp.Connection):
         sent = b"" if method == "HEAD" else body
         return b"%b%b%bContent-Length: %d\r\n\r\n%b" % (first, response.head, closing, len(body), sent)
 
-    def finish(self, exchange: Exchange) -> None:
+    def finish(self) -> None:
         """Remove the first exchange from `_open`, now that its response is written, and go on to the next."""
-        self._open.popleft()
+        exchange = self._open.popleft()
         if exchange.is_last or (self._is_stopping and self.is_idle):
             self._close_after_answer()
             return
@@ -276,7 +276,7 @@ class Connection(tcp.Connection):
             exchange.stream.come_first()
         elif exchange.ready is not None and self.transport is not None:
             self.transport.write(exchange.ready)
-            self.finish(exchange)
+            self.finish()
 
     def open_stream(self, request: Request, response: Response) -> Stream:
         assert isinstance(request, Exchange)

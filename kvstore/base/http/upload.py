@@ -56,6 +56,10 @@ class Upload:
             self._is_held = False
             self._reader.continue_upload()
 
+    def close(self) -> None:
+        """Discard the rest of the body. This drops the callbacks, which usually refer back to the request."""
+        self._take, self._fail = lambda piece, is_last: None, None
+
     # --- for the reader ---------------------------------------------------------------------------
 
     def push(self, piece: bytes, is_last: bool) -> None:
