@@ -16,6 +16,8 @@ from kvstore.rules.limits.policy import OwnLimit, parse_rate
 from kvstore.rules.patterns import Pattern, canonical
 
 PREFIX: Final = reserved.GATEWAY_TOKENS.decode()
+REVOKED: Final = f"{reserved.GATEWAY.decode()}revoked/"
+"""A revoked token leaves an empty key here, named by its hash, so that no import brings it back."""
 ID_CHARS: Final = reserved.GATEWAY_TOKEN_ID_CHARS
 SECRET_CHARS_MIN: Final = 11
 SAFE_SECRET_CHARS: Final = 16

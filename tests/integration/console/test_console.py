@@ -645,6 +645,7 @@ def test_a_lease_and_a_gateway_token_can_be_revoked(page, api):
         press(page, "Revoke")
         expect(page.get_by_role("dialog")).to_have_count(0)
     assert stored(api, b"attached") is stored(api, b"_gateway/tokens/" + b"f" * 64) is None
+    assert stored(api, b"_gateway/revoked/" + b"f" * 64) is not None
     shows(page, "billing")
 
 

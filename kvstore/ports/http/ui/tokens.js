@@ -12,6 +12,7 @@ const EVERY_MS = 10_000;
 const ROWS_MAX = 50;
 export const RECORDS = "_gateway/tokens/";
 const NAMES = "_gateway/names/";
+const REVOKED = "_gateway/revoked/";
 export const ID_CHARACTERS = 16;
 
 export function tokens(page) {
@@ -38,6 +39,7 @@ function rowOf(hash, item, { status, value: holder }, refresh) {
       ["Revoke ", id(), holder && [" of ", brief(holder)], "? Gateways reject it within a second."],
       "Revoke",
       async () => {
+        await operate("put", REVOKED + hash, { value: "" });
         await operate("delete", RECORDS + hash);
         await operate("delete", NAMES + hash);
         refresh();

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from kvstore.gateway.tokens import PREFIX, hash_of, parse_record
+from kvstore.gateway.tokens import PREFIX, REVOKED, hash_of, parse_record
 from tests.support.live_cluster import LiveCluster, problem
 from tests.unit.cli.conftest import Run
 
@@ -49,6 +49,23 @@ def test_create_names_what_is_wrong_and_writes_nothing(run: Run, cluster: LiveCl
 
 
 @pytest.mark.slow
+def forget_revocations(run: Run, cluster: LiveCluster) -> None:
+    for key in cluster.keys:
+        assert key.startswith(REVOKED.encode())
+        assert run("del", key.decode()).exit_code == 0
+
+
+def test_an_import_leaves_out_revoked_keys_and_writes_the_others(run: Run) -> None:
+    records = [{"api_key": f"api-key-in-clear-{number}", "allowed_routes": ["/*"]} for number in range(2)]
+    leaked, other = (parse_record(each).id for each in records)
+    run("gateway", "token", "import", "-", stdin=json.dumps(records[:1]).encode())
+    assert run("gateway", "token", "revoke", leaked).exit_code == 0
+    again = run("gateway", "token", "import", "-", stdin=json.dumps(records).encode())
+    assert (again.exit_code, f"{leaked} was revoked" in again.stderr) == (0, True)
+    listed = json.loads(run("gateway", "token", "ls", "-o", "json").stdout)["tokens"]
+    assert [each["id"] for each in listed] == [other]
+
+
 def test_tokens_are_listed_revoked_and_taken_in_again(run: Run, cluster: LiveCluster) -> None:
     records = [{"api_key": f"api-key-in-clear-{number}", "allowed_routes": ["/*"]} for number in range(2)]
     assert run("gateway", "token", "import", "-", stdin=json.dumps(records).encode()).exit_code == 0
@@ -60,8 +77,8 @@ def test_tokens_are_listed_revoked_and_taken_in_again(run: Run, cluster: LiveClu
     for each in ids:
         assert run("gateway", "token", "revoke", each).exit_code == 0
         assert run("gateway", "token", "revoke", each).exit_code == 3
-    assert not cluster.keys
     assert run("gateway", "token", "revoke", "5").exit_code == 2
+    forget_revocations(run, cluster)
     assert run("gateway", "token", "import", "-", stdin=listed.encode()).exit_code == 0
     assert {key: each.value for key, each in cluster.keys.items()} == {
         key: each.value for key, each in kept.items()
@@ -107,7 +124,7 @@ def test_a_name_is_listed_exported_and_revoked_with_its_token(run: Run, cluster:
     assert "Zoë's job" in run("gateway", "token", "ls", "-o", "table").stdout
     listed = run("gateway", "token", "ls", "-o", "json").stdout
     assert run("gateway", "token", "revoke", json.loads(listed)["tokens"][0]["id"]).exit_code == 0
-    assert not cluster.keys
+    forget_revocations(run, cluster)
     assert run("gateway", "token", "import", "-", stdin=listed.encode()).exit_code == 0
     assert run("gateway", "token", "ls", "-o", "json").stdout == listed
 
