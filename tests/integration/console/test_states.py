@@ -103,7 +103,7 @@ def test_the_usage_leads_from_all_keys_and_from_a_quota_into_a_redis_database(pa
 def test_only_actions_that_the_token_can_use_are_offered(page, api, cluster):
     for user, grants in (
         ("root", ["admin"]),
-        ("viewer", ["gateway", "lock ", "read viewed/", "write viewed/"]),
+        ("viewer", ["gateway", "lock", "read viewed/", "write viewed/"]),
     ):
         api("PUT", f"/v1/roles/{user}", {"grants": grants})
         hashes = {tokens.id_of(token_of(user)): tokens.hash_of(token_of(user))}
@@ -119,7 +119,7 @@ def test_only_actions_that_the_token_can_use_are_offered(page, api, cluster):
         press(page, "Sign in")
         actions = page.get_by_role("button", name=re.compile("Revoke|Free"))
         expect(actions).to_have_count(1)
-        root("PUT", "/v1/roles/viewer", {"grants": ["gateway", "lock ", "read viewed/"]})
+        root("PUT", "/v1/roles/viewer", {"grants": ["gateway", "lock", "read viewed/"]})
         page.reload()
         for address, text in (
             ("lease?id=of-viewer", "viewed/1"),

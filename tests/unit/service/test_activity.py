@@ -51,7 +51,7 @@ def test_batches_transactions_and_the_etcd_port_are_sampled() -> None:
 
 
 def test_a_queue_is_shown_by_its_name_and_only_with_its_grant() -> None:
-    node = secured(ann="queue a/", bob=["queue b", "read "])
+    node = secured(ann="queue a/", bob=["queue b", "read"])
     with patch("kvstore.ports.http.exchange.SLOW_S", 0.0):
         assert node.ask("POST", "/v1/queues/a%2F%7Bb%7D/items", **as_user("ann")).status == 201
 

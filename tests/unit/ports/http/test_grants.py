@@ -139,8 +139,8 @@ ROWS: dict[str, Row] = {
     "queue_dead": Row("/v1/queues/app/dead", "queue app", "queue apq"),
     "queue_retry": Row("/v1/queues/app/retry", "queue app", "queue apq"),
     "queue_discard": Row("/v1/queues/app/dead", "queue app", "queue apq"),
-    "queue_info": Row("/v1/queues/app", "queue app", "read "),
-    "queue_delete": Row("/v1/queues/app", "queue app", "write "),
+    "queue_info": Row("/v1/queues/app", "queue app", "read"),
+    "queue_delete": Row("/v1/queues/app", "queue app", "write"),
     "queue_list": Row("/v1/queues?prefix=app", "queue app", "queue app/"),
     "schedule_put": Row("/v1/schedules/app/s", "queue app", "queue apq", {"every": "1h", "value": "v"}),
     "schedule_delete": Row("/v1/schedules/app/s", "queue app", "queue apq"),
@@ -302,7 +302,7 @@ def test_a_transaction_is_authorized_as_a_whole_with_both_branches(name: str, br
 
 @pytest.mark.parametrize("op", [{"op": "enqueue", "value": "v"}, {"op": "ack", "token": "1-" + "00" * 12}])
 def test_a_queue_in_a_transaction_needs_its_grant(op: dict[str, str]) -> None:
-    node = secured(poor=["write ", "queue apq"], rich="queue app")
+    node = secured(poor=["write", "queue apq"], rich="queue app")
     body = {"else": [op | {"queue": "app"}]}
     node.problem(node.ask_json("POST", "/v1/txn", body, **as_user("poor")), 403, "denied")
     assert node.ask_json("POST", "/v1/txn", body, **as_user("rich")).status == 200

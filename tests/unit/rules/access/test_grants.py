@@ -137,3 +137,9 @@ def test_the_bounds_of_writable_keys_agree_with_the_check_of_one_key(texts: list
     keys = [b"\x00", b"_", b"_a", b"_locks/a", b"_locks0", b"_cached/c/1", b"_cached/d/1", b"_etcd/{etcd}/x1"]
     for key in (*keys, b"_etcd/{etcd}/y", b"a", b"ab", b"a\xff", b"b", b"c", b"\xff\xff"):
         assert bisect_right(rights.write_bounds(), key) % 2 == rights.may_write(key), key
+
+
+@pytest.mark.parametrize("text", ["read ", "write ", "lock ", "queue ", "etcd-read ", "etcd-write \n"])
+def test_an_empty_prefix_is_refused(text: str) -> None:
+    with pytest.raises(InvalidArgument, match="empty prefix"):
+        parse_grant(text)
