@@ -74,6 +74,11 @@ def test_a_removed_node_is_refused_by_that_reason_but_can_be_notified() -> None:
     assert mine.refusal(theirs) is None
 
 
+def test_a_removed_machine_is_refused_under_the_id_of_any_core() -> None:
+    theirs = handshake_of(NodeId("n4+2"), b"a" * 16).hello(Lane.CONTROL)
+    assert "n4 was removed" in str(handshake_of(N1, b"a" * 16).refusal_of_caller(theirs))
+
+
 def test_a_node_below_the_feature_level_is_refused_on_both_sides_and_learns_the_required_level() -> None:
     raised = Features()
     raised.rise(10)
