@@ -179,3 +179,25 @@ def test_a_user_is_removed_at_a_node_that_learns_of_its_creation_and_removal_at_
         script.run(IN_FORCE_S)
     cluster_map.take(rows, revisions[-1])
     assert statuses(script, EVE) == [401] * 3
+
+
+def test_the_waiting_requests_of_a_removed_user_end_and_leave_no_claim() -> None:
+    script = secured()
+    put(script, N1, "/v1/roles/reader", {"grants": ["read a", "lock", "queue"]})
+    held = json.loads(script.ask(N1, "POST", "/v1/locks/l", b'{"ttl": "5m"}', JSON).body)
+    waiting = [
+        script.send(N2, method, target, body, bearer(ANN) | headers)
+        for method, target, body, headers in (
+            ("POST", "/v1/locks/l", b'{"ttl": "5m", "wait": "1m"}', JSON),
+            ("POST", "/v1/queues/q/take?wait=1m", b"", {}),
+            ("GET", "/v1/kv/a?wait=1m", b"", {"If-None-Match": '"0"'}),
+        )
+    ]
+    script.run(IN_FORCE_S)
+    waits = script.process(N2).node.access.waits
+    assert len(waits) == len(waiting)
+    assert script.ask(N1, "DELETE", "/v1/users/ann").status == 200
+    script.run(IN_FORCE_S)
+    assert ([each.status for each in waiting], waits) == ([401] * 3, {})
+    assert script.ask(N1, "DELETE", f"/v1/locks/l/{held['token']}").status < 300
+    assert script.ask(N1, "POST", "/v1/locks/l", b'{"ttl": "5m", "wait": "0s"}', JSON).status == 200
