@@ -64,6 +64,17 @@ def number_of(node: NodeId) -> int:
     return int(node.partition("+")[2] or 1)
 
 
+def client_name_of(common_name: str, fingerprint: str) -> str:
+    """The name by which the ports know a client's certificate. `fingerprint` is its SHA-256."""
+    return f"{common_name}#{fingerprint}"
+
+
+def split_client_name(client_name: str) -> tuple[str, str]:
+    """The common name and the fingerprint."""
+    common_name, mark, fingerprint = client_name.rpartition("#")
+    return (common_name, fingerprint) if mark else (client_name, "")
+
+
 def by_machine(nodes: Iterable[str]) -> dict[NodeId, list[NodeId]]:
     """Groups node ids by their machine, with the main node first. The machines keep their order."""
     machines: dict[NodeId, list[NodeId]] = {}

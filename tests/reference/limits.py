@@ -319,6 +319,11 @@ GROUPS = {
         ("the time for which one of their nodes may hang", "server.supervisor:HUNG_S_MAX", "it is restarted"),
         ("replicas of a shard", "base.config.settings:REPLICATION_MAX", "the setting is refused"),
         ("users, roles and tokens together", "rules.access.directory:BYTES_MAX", TOO_LARGE),
+        (
+            "removed user names that are remembered",
+            "rules.access.directory:REMOVED_MAX",
+            "every new user needs its certificates admitted",
+        ),
         ("grants of a role", "rules.access.directory:GRANTS_MAX", TOO_LARGE),
         (
             "small partial bodies of all HTTP connections",

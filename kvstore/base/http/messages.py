@@ -111,7 +111,7 @@ class Request:
     """One request. `body` is complete, unless the body is still arriving through `upload`.
 
     `target` is the raw request target, with surrogate escapes for bytes that are not UTF-8. `address` is the
-    caller's address without the port. `client_name` is the common name of the caller's certificate, or empty.
+    caller's address without the port. `client_name` identifies the caller's certificate, or is empty.
     """
 
     __slots__ = (

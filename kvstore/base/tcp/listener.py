@@ -15,6 +15,7 @@ import ssl
 import sys
 from collections import Counter
 from collections.abc import Callable
+from hashlib import sha256
 from operator import attrgetter
 from typing import Any
 
@@ -34,6 +35,7 @@ from kvstore.base.tcp.stages import StagedTransport, Stages
 from kvstore.base.tls.certificates import common_name_of
 from kvstore.base.tls.failures import describe_tls_error
 from kvstore.base.tls.transport import ServerTransport
+from kvstore.types import client_name_of
 
 log = logging.getLogger(__name__)
 
@@ -187,8 +189,9 @@ class Listener:
             if not tls.takes_plain:
                 connection.plain_paths = tls.plain_paths
 
-        def on_certificate(certificate: dict[str, Any]) -> None:
-            connection.client_name = common_name_of(certificate)
+        def on_certificate(certificate: dict[str, Any], der: bytes) -> None:
+            if name := common_name_of(certificate):
+                connection.client_name = client_name_of(name, sha256(der).hexdigest())
 
         def on_failure(address: str, error: ssl.SSLError) -> None:
             self.refused_handshakes += 1

@@ -39,7 +39,7 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         context: ssl.SSLContext,
         on_plain: Callable[[], None] = lambda: None,
         on_failure: Callable[[str, ssl.SSLError], None] = lambda address, error: None,
-        on_certificate: Callable[[dict[str, Any]], None] = lambda certificate: None,
+        on_certificate: Callable[[dict[str, Any], bytes], None] = lambda certificate, der: None,
     ) -> None:
         super().__init__()
         self._protocol = protocol
@@ -119,7 +119,7 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         self._flush()
         certificate = tls.getpeercert()
         if certificate:
-            self._on_certificate(certificate)
+            self._on_certificate(certificate, tls.getpeercert(binary_form=True) or b"")
         self._establish()
         return True
 

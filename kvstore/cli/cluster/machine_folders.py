@@ -47,7 +47,7 @@ for kind in user role; do
   rows=$(list $kind)
   case $(printf %s "$rows" | tr -d ' ') in *"\\"$kind\\":\\"$1\\""*)
     echo "add-user: the $kind $1 exists already, and was not changed. Use kvctl role set for other grants," \\
-      "kvctl user add for other roles, or kvctl user token for a new token" >&2
+      "kvctl user set for other roles, or kvctl user token for a new token" >&2
     exit 2
   esac
 done

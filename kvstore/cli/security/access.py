@@ -1,6 +1,8 @@
 """`kvctl auth`, `user` and `role`: authentication and authorization."""
 
 import secrets
+from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -8,6 +10,7 @@ from urllib.parse import quote
 import click
 
 from kvstore.cli import exit_codes, output
+from kvstore.cli.arguments import content_of
 from kvstore.cli.command import LazyGroup, require_unix, warn_unused
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
@@ -239,15 +242,68 @@ def reset(settings: Settings, directory: str, name: str) -> None:
 @click.option("--role", "roles", multiple=True, metavar="ROLE", help="A role of the user; may be repeated.")
 def add(settings: Settings, name: str, roles: tuple[str, ...]) -> None:
     """Create the user NAME and print a token. The token is not shown again: the cluster stores only its hash.
-    If the user exists, its roles are replaced and it gets an additional token.
+    If the user exists with the same roles, it gets an additional token. With other roles, this exits 7.
 
     \b
     Example:
       export KVCTL_TOKEN=$(kvctl user add ann --role shop)
     """
     token, hashes = new_token(name)
-    settings.fetch("PUT", _path("users", name), {"roles": list(roles), "tokens": hashes})
+    with settings.client() as client:
+        with suppress(NotFound):
+            held = client.fetch("GET", _path("users", name))["roles"]
+            if set(held) != set(roles):
+                raise Failure(
+                    f"the user {name} exists with other roles ({', '.join(held) or 'none'}): choose another "
+                    "name, or run `kvctl user set` to change the roles of all its tokens, or `kvctl user "
+                    "token` for a new token",
+                    exit_codes.CHECK_FAILED,
+                )
+        made = client.fetch("PUT", _path("users", name), {"roles": list(roles), "tokens": hashes})
     _print_token(settings, token, hashes)
+    if made.get("certificates") == []:
+        settings.hint(f"{name} accepts no certificate until you run: kvctl user admit {name} FILE")
+
+
+@user.command("set", is_write=True, short_help="Replace the roles of a user.")
+@click.argument("name")
+@click.option("--role", "roles", multiple=True, metavar="ROLE", help="A role of the user; may be repeated.")
+def user_set(settings: Settings, name: str, roles: tuple[str, ...]) -> None:
+    """Replace the roles of the user NAME. Its tokens and certificates get the new rights.
+
+    \b
+    Example:
+      kvctl user set ann --role shop
+    """
+    with settings.client() as client:
+        _found(client, "GET", _path("users", name))
+        client.fetch("PUT", _path("users", name), {"roles": list(roles)})
+
+
+@user.command("admit", is_write=True, short_help="Name the only certificates that a user accepts.")
+@click.argument("name")
+@click.argument("files", nargs=-1, required=True, metavar="FILE...")
+def admit(settings: Settings, name: str, files: tuple[str, ...]) -> None:
+    """Let the user NAME accept the client certificates in these files, and no others. A name that was removed
+    and added again needs this, so that the certificates of its earlier holder stay refused.
+
+    \b
+    Example:
+      kvctl user admit ann certs/ann.crt
+    """
+    from kvstore.cli.security.authority import identify
+
+    fingerprints = []
+    for file in files:
+        try:
+            common_name, fingerprint = identify(content_of(file))
+        except ValueError:
+            raise Failure(f"{file} has no certificate in PEM format", exit_codes.USAGE) from None
+        if common_name != name:
+            raise Failure(f"{file} is for {common_name!r}, and not for {name}", exit_codes.USAGE)
+        fingerprints.append(fingerprint)
+    with settings.client() as client:
+        _found(client, "PUT", f"{_path('users', name)}/certificates", {"certificates": fingerprints})
 
 
 @user.command("token", is_write=True, short_help="Add or remove a token of a user.")
@@ -297,8 +353,9 @@ def _created(row: dict[str, Any], token_id: str) -> str:
 @user.command("rm", is_write=True, short_help="Remove a user and its tokens.")
 @click.argument("name")
 def user_rm(settings: Settings, name: str) -> None:
-    """Remove the user NAME. All nodes reject its tokens within a second. The last administrator cannot be
-    removed.
+    """Remove the user NAME. All nodes reject its tokens and certificates within a second, and end its
+    waiting requests. Names what stays: roles that no other user has, and tokens that NAME has made for
+    others. The last administrator cannot be removed.
 
     \b
     Example:
@@ -306,7 +363,26 @@ def user_rm(settings: Settings, name: str) -> None:
     """
     with settings.client() as client:
         _found(client, "GET", _path("users", name))
+        # Read first, because the caller may be removing itself.
+        users, roles = (client.fetch("GET", f"/v1/{kind}")[kind] for kind in ("users", "roles"))
         client.fetch("DELETE", _path("users", name))
+    for sentence in _left_behind(name, users, roles):
+        output.warn(sentence)
+
+
+def _left_behind(name: str, users: list[dict[str, Any]], roles: list[dict[str, Any]]) -> Iterator[str]:
+    held = [each for each in roles if name in each["users"]]
+    for each in held:
+        if each["users"] == [name]:
+            left, grants = each["role"], ", ".join(each["grants"]) or "no grants"
+            yield f"the role {left} ({grants:.200}) stays, and has no user: kvctl role rm {left}"
+    others = (each for each in users if each["user"] != name)
+    makers = {token: each.get("makers", {}).get(token) for each in others for token in each["tokens"]}
+    if made := [token for token, maker in makers.items() if maker == name]:
+        yield f"{name} has made these tokens, which stay valid: {', '.join(made)}. See kvctl user token --rm"
+    unknown = [token for token, maker in makers.items() if maker is None]
+    if unknown and any("admin" in each["grants"] for each in held):
+        yield f"{name} may have made these tokens, whose maker is not recorded: {', '.join(unknown)}"
 
 
 @role.command("set", is_write=True, short_help="Create or replace a role.")

@@ -115,6 +115,12 @@ def describe(pem: bytes) -> dict[str, Any]:
     }
 
 
+def identify(pem: bytes) -> tuple[str, str]:
+    """The common name and the SHA-256 of the first certificate. Raises ValueError if there is none."""
+    certificate = x509.load_pem_x509_certificates(pem)[0]
+    return _first(certificate.subject, NameOID.COMMON_NAME), certificate.fingerprint(hashes.SHA256()).hex()
+
+
 def warnings(file: str, pem: bytes, ca_file: str, ca_pem: bytes) -> list[str]:
     """Returns expiry warnings for the first certificate in `pem` and for its CAs.
 

@@ -43,6 +43,10 @@ class AddTokens(msgspec.Struct, forbid_unknown_fields=True):
     tokens: Tokens
 
 
+class SetCertificates(msgspec.Struct, forbid_unknown_fields=True):
+    certificates: Annotated[list[str], Meta(description="The SHA-256 of each in DER, in hexadecimal.")]
+
+
 class SetRole(msgspec.Struct, forbid_unknown_fields=True):
     grants: list[str]
 
@@ -65,6 +69,8 @@ class AccessGone(TypedDict, total=False):
     roles: list[str]
     tokens: list[str]
     created_ms: dict[str, int]
+    makers: dict[str, str]
+    certificates: list[str]
 
 
 _USER: Final = "/v1/users/{name}"
@@ -139,6 +145,22 @@ async def user_tokens(exchange: Exchange, name: str) -> None:
     body = exchange.body(AddTokens, 'an object with "tokens", SHA-256 by id')
     exchange.reply(await exchange.service.accounts.add_tokens(exchange, name, body.tokens))
     exchange.act.note(tokens=sorted(body.tokens))
+
+
+@routes.add(
+    "PUT",
+    f"{_USER}/certificates",
+    body=SetCertificates,
+    answers={200: ("", User)},
+    errors=(404, 413, 415, *_ERRORS),
+    audit="user admit",
+)
+async def user_certificates(exchange: Exchange, name: str) -> None:
+    """Let a user accept only these client certificates. A name that is added again needs this."""
+    name = api.path_text(name, "the user")
+    body = exchange.body(SetCertificates, 'an object with "certificates", a list of SHA-256')
+    exchange.reply(await exchange.service.accounts.admit(exchange, name, body.certificates))
+    exchange.act.note(certificates=body.certificates)
 
 
 @routes.add(

@@ -22,6 +22,9 @@ MODES: Final = (OFF, OBSERVE, ON)
 BYTES_MAX: Final = 512 * 1024
 """Size limit of the record, which every change rewrites. Enough for about 3,000 users with a token each."""
 GRANTS_MAX: Final = 1000
+REMOVED_MAX: Final = 1000
+"""Beyond this many removed names, the record forgets them, and treats every new name as one of them."""
+_ANY_NAME: Final = "*"
 _NAME: Final = re.compile(USER, re.ASCII)
 _HASH: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
@@ -44,6 +47,8 @@ class Mirrored(msgspec.Struct, frozen=True):
     own_mode: str | None = None
     """The mode of authentication that the standby's own administrator has set. None in a record that
     was stored without it."""
+    certificates: frozenset[str] | msgspec.UnsetType = msgspec.UNSET
+    """The names whose entry in `Directory.certificates` is the source's."""
 
 
 class Directory(msgspec.Struct, frozen=True):
@@ -54,6 +59,11 @@ class Directory(msgspec.Struct, frozen=True):
     mirrored: Mirrored | msgspec.UnsetType = msgspec.UNSET
     created_ms: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
     """When tokens were made, as Unix time, by their ids. Those made below feature level 9 are missing."""
+    makers: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
+    """The user that made each token, by the token's id. Known from feature level 10, with authentication."""
+    certificates: dict[str, tuple[str, ...]] | msgspec.UnsetType = msgspec.UNSET
+    """The SHA-256 of the only certificates that a name accepts. A removal leaves an empty entry, because a
+    certificate has only the name, and would work again for the next user of that name."""
 
     def __post_init__(self) -> None:
         if self.mode not in MODES:
@@ -68,6 +78,16 @@ class Directory(msgspec.Struct, frozen=True):
         stored = None if user is None else user.tokens.get(token_id)
         # Only the comparison of the hashes needs constant time: the token's id is not a secret.
         return owner_of(token_id) if stored is not None and compare_digest(stored, hash_of(token)) else None
+
+    def accepts(self, name: str, fingerprint: str) -> bool:
+        """Whether a certificate with this common name and this SHA-256 authenticates a user."""
+        admitted = self.certificates_of(name)
+        return name in self.users and (admitted is None or fingerprint in admitted)
+
+    def certificates_of(self, name: str) -> tuple[str, ...] | None:
+        """The certificates that a present or future user accepts. None means all that have its name."""
+        known = self.certificates or {}
+        return known.get(name, None if name in self.users else known.get(_ANY_NAME))
 
     def user(self, name: str) -> User:
         if name not in self.users:
@@ -106,6 +126,20 @@ class Directory(msgspec.Struct, frozen=True):
         kept = {token_id: created_ms[token_id] for token_id in created_ms.keys() & self.token_ids()}
         return self._checked(replace(self, created_ms=kept or msgspec.UNSET))
 
+    def with_makers(self, makers: Mapping[str, str]) -> Directory:
+        """Add the makers of tokens that have none yet. Those of tokens that do not exist are dropped."""
+        known = {**makers, **(self.makers or {})}
+        kept = {token_id: known[token_id] for token_id in known.keys() & self.token_ids()}
+        return self._checked(replace(self, makers=kept or msgspec.UNSET))
+
+    def with_certificates(self, name: str, fingerprints: Iterable[str]) -> Directory:
+        """Let a user accept only the certificates with these SHA-256."""
+        self.user(name)
+        admitted = tuple(dict.fromkeys(fingerprints))
+        if not all(map(_HASH.fullmatch, admitted)):
+            raise InvalidArgument("a certificate must be given by its SHA-256, as 64 hexadecimal digits")
+        return self._checked(self._admitting_own(name, admitted))
+
     def with_mode(self, mode: str) -> Directory:
         if mode not in MODES:
             raise InvalidArgument(f"mode must be one of {', '.join(MODES)}, got {mode!r:.80}")
@@ -127,7 +161,8 @@ class Directory(msgspec.Struct, frozen=True):
             if role not in self.roles:
                 raise NotFound(f"there is no role {role!r:.80}; roles: {_listed(self.roles)}")
         user = self.users.get(name, User())
-        return self._with(name, User(roles, user.tokens | _checked_tokens(name, tokens)))
+        own = self._admitting({name: self.certificates_of(name)})
+        return own._with(name, User(roles, user.tokens | _checked_tokens(name, tokens)))
 
     def with_token(self, name: str, tokens: Mapping[str, str]) -> Directory:
         user = self.user(name)
@@ -140,11 +175,16 @@ class Directory(msgspec.Struct, frozen=True):
         left = {each: hashed for each, hashed in user.tokens.items() if each != token_id}
         return self._with(name, User(user.roles, left))
 
-    def without_user(self, name: str) -> Directory:
+    def without_user(self, name: str, *, is_remembered: bool = True) -> Directory:
+        """With `is_remembered`, the name's certificates stay refused if it is added again."""
         self.user(name)
-        return self._checked(
-            replace(self, users={each: self.users[each] for each in self.users if each != name})
-        )
+        users = {each: self.users[each] for each in self.users if each != name}
+        left = replace(self._admitting_own(name, ()) if is_remembered else self, users=users)
+        known = left.certificates or {}
+        if len(known.keys() - users.keys()) > REMOVED_MAX:
+            kept = {each: known[each] for each in known.keys() & users.keys()}
+            left = replace(left, certificates=kept | {_ANY_NAME: ()})
+        return self._checked(left)
 
     def with_role(self, name: str, grants: Iterable[object]) -> Directory:
         check_name(name, "a role")
@@ -173,7 +213,7 @@ class Directory(msgspec.Struct, frozen=True):
         """Add the users, roles and tokens of a backup, and take the stricter of the two modes.
 
         No user may get other rights than it had. So if both sides have a role of the same name with different
-        grants, this side's role is renamed.
+        grants, this side's role is renamed. If both sides restrict a name's certificates, this side decides.
 
         Raises: AccessRefused, if both sides have a user of the same name with different rights. Dropping one
         side's tokens would not be enough: the user may also have a certificate, which holds only the name,
@@ -184,7 +224,11 @@ class Directory(msgspec.Struct, frozen=True):
             for name, user in own.users.items()
         }
         merged = Directory(_stricter(self.mode, source.mode), users, source.roles | own.roles)
-        return self._checked(merged).with_dates(source.dates() | self.dates())
+        names = {*users, *(source.certificates or ()), *(self.certificates or ())}
+        for side in (source, self):
+            merged = merged._admitting({name: side.certificates_of(name) for name in names})
+        merged = self._checked(merged).with_dates(source.dates() | self.dates())
+        return merged.with_makers((source.makers or {}) | (self.makers or {}))
 
     def following(self, source: Directory, mark: bytes) -> Directory:
         """Return a standby's directory, updated to the newer state `source` of the mirrored cluster. The
@@ -194,6 +238,10 @@ class Directory(msgspec.Struct, frozen=True):
         if self.has_followed(mark):
             return self
         own = self.without_mirrored()._beside(source)
+        # The source's removal of a user also ends the certificates that the standby has admitted for it.
+        removed = self._last_mirrored().users - source.users.keys()
+        own = own._admitting(dict.fromkeys(removed.intersection(own.certificates or ()), ()))
+        after = own.merged(source)
         mirrored = Mirrored(
             mark,
             frozenset(source.users.keys() - own.users.keys()),
@@ -201,12 +249,13 @@ class Directory(msgspec.Struct, frozen=True):
             frozenset(source.token_ids() - own.token_ids()),
             source.mode,
             own.mode,
+            frozenset(after.certificates or ()).difference(own.certificates or ()) or msgspec.UNSET,
         )
-        after = replace(own.merged(source), mirrored=mirrored)
+        after = replace(after, mirrored=mirrored)
         for name, added in self._added_to_mirrored().items():
             if name in after.users and _are_same(self.grants_of_user(name), after.grants_of_user(name)):
                 after = after.with_token(name, added | after.users[name].tokens)
-        return after.with_dates(self.dates() | after.dates())
+        return after.with_dates(self.dates() | after.dates()).with_makers(self.makers or {})
 
     def _added_to_mirrored(self) -> dict[str, dict[str, str]]:
         """The tokens that mirrored users were given on the standby, by user."""
@@ -228,7 +277,9 @@ class Directory(msgspec.Struct, frozen=True):
             if name not in old.users
         }
         roles = {name: self.roles[name] for name in self.roles.keys() - old.roles}
-        return Directory(self.own_mode(), users, roles, created_ms=self.created_ms)
+        own = Directory(self.own_mode(), users, roles, created_ms=self.created_ms, makers=self.makers)
+        known = self.certificates or {}
+        return own._admitting({name: known[name] for name in known.keys() - (old.certificates or set())})
 
     def own_mode(self) -> str:
         """The mode that a standby would have without its source."""
@@ -266,6 +317,19 @@ class Directory(msgspec.Struct, frozen=True):
         roles = source.roles | self.roles
         ours = [grant for role in self.users[user].roles for grant in roles.get(role, ())]
         return _are_same(ours, source.grants_of_user(user))
+
+    def _admitting_own(self, name: str, certificates: tuple[str, ...]) -> Directory:
+        """Replace a name's certificates. A standby then no longer copies them from its source."""
+        changed = self._admitting({name: certificates})
+        if isinstance(self.mirrored, Mirrored) and self.mirrored.certificates:
+            copied = self.mirrored.certificates - {name}
+            return replace(changed, mirrored=replace(self.mirrored, certificates=copied or msgspec.UNSET))
+        return changed
+
+    def _admitting(self, certificates: Mapping[str, tuple[str, ...] | None]) -> Directory:
+        """Replace the certificates of these names. None changes nothing."""
+        given = {name: each for name, each in certificates.items() if each is not None}
+        return replace(self, certificates=(self.certificates or {}) | given or msgspec.UNSET)
 
     def _with(self, name: str, user: User) -> Directory:
         return self._checked(replace(self, users=self.users | {name: user}))
@@ -320,8 +384,8 @@ def _collision(names: Sequence[str], source: Directory) -> AccessRefused:
     more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
     return AccessRefused(
         f"the target's users have other grants in the source: {', '.join(shown)}{more}. In the target, give "
-        "them those grants or remove them (`kvctl user rm`), and try again. Either way, a certificate for "
-        "such a name gets the source's grants: if its holder must not, change the target's CA first"
+        "them those grants or remove them (`kvctl user rm`), and try again. Unless you remove it, a "
+        "certificate for such a name gets the source's grants"
     )
 
 

@@ -11,6 +11,8 @@ from base64 import b64decode
 from hashlib import sha256
 from typing import Final
 
+from kvstore.types import split_client_name
+
 PREFIX: Final = "kv_"
 """Lets secret scanners recognize a token in a file."""
 USER_CHARS_MAX: Final = 64
@@ -69,7 +71,7 @@ def token_in(authorization: str | None) -> str | None:
     return token if _TOKEN.fullmatch(token) else None
 
 
-def claimed_user(authorization: str | None, certificate_name: str) -> str:
+def claimed_user(authorization: str | None, client_name: str) -> str:
     """The user that the credentials claim, without verifying them; empty if there are no credentials."""
     token = token_in(authorization)
-    return certificate_name if token is None else owner_of(id_of(token) or "")
+    return split_client_name(client_name)[0] if token is None else owner_of(id_of(token) or "")

@@ -650,6 +650,7 @@ def caches(http):
     "own_grants",
     "user_put",
     "user_tokens",
+    "user_certificates",
     "user",
     "users",
     "user_delete",
@@ -661,6 +662,7 @@ def users_and_roles(http):
         http("role_put", role, body={"grants": grants})
     http("user_put", "u", body={"roles": roles})
     http("user_tokens", "u", body={"tokens": {f"u.{number}": f"{number:064}" for number in range(500)}})
+    http("user_certificates", "u", body={"certificates": [f"{number:064}" for number in range(10)]})
     http("auth_put", body={"mode": "off"})
     for name, *arguments in (
         ("auth",),

@@ -142,6 +142,7 @@ ROWS = {
 EXEMPT = {
     "info debug livez index console console_file openapi": "they use no keys",
     "auth auth_put own_grants users user user_put user_tokens user_delete roles role role_put role_delete "
+    "user_certificates "
     "audit followers report_follower retire_follower quotas quota_delete changes_history switchover_source "
     "switchover_target node_can_stop cluster_plan transfer": "they use only the cluster's own records",
     "cluster_set upgrade reclaim recover node_add node_remove node_drain rebuild shard_move shard_verify "

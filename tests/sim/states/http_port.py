@@ -120,7 +120,7 @@ EXEMPT = {
     "debug index console console_file openapi": "they do not use the store",
     "requests redis_value etcd_lease": "they run routes, commands or methods that have rows",
     "cluster_plan": "it reads only the node's copy of the cluster map",
-    "auth_put user_tokens": "they write the same record as user_put",
+    "auth_put user_tokens user_certificates": "they write the same record as user_put",
     "cluster_set upgrade reclaim recover node_add node_remove node_drain node_can_stop transfer rebuild "
     "shard_move shard_verify promote switchover_source step_source switchover_target step_target": "they "
     "begin and end the states, and tests/sim/stories has them",

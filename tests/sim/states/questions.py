@@ -84,6 +84,7 @@ MORE_HTTP = {
     "queue_turn, waiting": lambda h: h("queue_turn", h.name, body={"take": 1, "wait": "5500ms"}),
     "campaign, waiting": lambda h: h("campaign", h.held("campaign")[0], body=CLAIM | {"wait": "1s"}),
     "limit_check, of several": lambda h: h("limit_check", body={"checks": [h.limited(), {"user": "u"}]}),
+    "user_certificates": lambda h: h("user_certificates", h.created("user"), body={"certificates": []}),
     "user_tokens": lambda h: h("user_tokens", h.created("user"), body={"tokens": {}}),
     **each("switchover_source switchover_target cluster_plan upgrade backup"),
     # These change nothing, or are refused, so that the cluster keeps its shape.

@@ -97,6 +97,7 @@ ADMIN_ROUTES = {
     "users": ("/v1/users", None),
     "user": ("/v1/users/root", None),
     "user_put": ("/v1/users/new", {"roles": []}),
+    "user_certificates": ("/v1/users/root/certificates", {"certificates": []}),
     "user_tokens": ("/v1/users/root", {"tokens": {}}),
     "user_delete": ("/v1/users/nobody", None),
     "roles": ("/v1/roles", None),

@@ -428,3 +428,15 @@ def test_a_user_sees_its_own_grants_and_whether_they_count() -> None:
     set_mode(node, "observe")
     assert node.ask("GET", "/v1/auth/self", **as_user("ann")).content == own | {"is_enforced": False}
     assert ApiNode().ask("GET", "/v1/auth/self").content == {"user": None, "grants": [], "is_enforced": False}
+
+
+def test_below_level_10_the_record_of_the_users_gets_no_new_fields() -> None:
+    node = secured()
+    node.view.level = 9
+    for name in ("ann", "bob"):
+        add_user(node, name, "read a", by="root")
+    assert settled(node, node.ask("DELETE", "/v1/users/bob", **as_user("root"))).status == 200
+    refused = node.ask_json("PUT", "/v1/users/ann/certificates", {"certificates": []}, **as_user("root"))
+    assert settled(node, refused).status == 501
+    record = json.loads(directories.encode(node.access.directory))
+    assert record.keys() == {"mode", "users", "roles", "created_ms"}
