@@ -32,6 +32,14 @@ start() {
   export KVCTL_ENDPOINTS
 }
 
+# reload NODE: has it read its certificates again, and waits for that.
+reload() {
+  local before
+  before=$(wc -l <"$1.log")
+  kill -HUP "${pid_of[$1]}"
+  until tail -n +"$((before + 1))" "$1.log" | grep 'was read again' >/dev/null; do sleep 0.2; done
+}
+
 is_member() {
   kvctl node ls | grep "^$1 .*member" >/dev/null
 }
