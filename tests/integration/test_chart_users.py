@@ -25,7 +25,7 @@ def job(cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> Job:
     for name, value in {"CA": "", "TOKEN": "", "ENDPOINTS": cluster.endpoints[0]}.items():
         monkeypatch.setenv(f"KVCTL_{name}", value)
     add = runpy.run_path(str(CHART / "files/add_users.py"))["add"]
-    add.__globals__["HTTPSConnection"] = lambda address, **_: HTTPConnection(address)
+    add.__globals__.update(HTTPSConnection=lambda address, **_: HTTPConnection(address), trusting=str)
     return lambda tag: add(f"kv_chart-backup.{tag}_{'s' * 40}", ["backup"])
 
 

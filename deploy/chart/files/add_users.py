@@ -42,7 +42,7 @@ def add(token: str, grants: list[str]) -> None:
 
 def ask(method: str, path: str, body: object = None) -> bool:
     """Waits for the cluster. Exits if that refuses. Returns False if a GET finds nothing."""
-    context, logged = ssl.create_default_context(cafile=os.environ["KVCTL_CA"]), set()
+    context, logged = trusting(os.environ["KVCTL_CA"]), set()
     headers = {"Authorization": f"Bearer {os.environ['KVCTL_TOKEN'].strip()}"}
     endpoints = cycle(os.environ["KVCTL_ENDPOINTS"].split(","))
     while True:
@@ -64,6 +64,14 @@ def ask(method: str, path: str, body: object = None) -> bool:
             sys.stderr.write(f"waiting: {problem}\n")
             logged.add(problem)
         time.sleep(AGAIN_S)
+
+
+def trusting(ca: str) -> ssl.SSLContext:
+    """Accepts the CAs that curl and Go accept. Python's default context is stricter."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.load_verify_locations(ca)
+    return context
 
 
 if __name__ == "__main__":

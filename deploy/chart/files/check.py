@@ -92,7 +92,7 @@ class Cluster:
         """The status is 0 if the pod does not answer."""
         host = f"{self.name}-{pod}.{self.service}"
         connection = (
-            HTTPSConnection(host, PORT, timeout=ANSWER_S, context=ssl.create_default_context(cafile=ca))
+            HTTPSConnection(host, PORT, timeout=ANSWER_S, context=trusting(ca))
             if ca
             else HTTPConnection(host, PORT, timeout=ANSWER_S)
         )
@@ -176,6 +176,14 @@ def lasting(find: Callable[[], list[Risk]], wait_s: float) -> list[str]:
             return sorted({each.text for each in risks})
         time.sleep(AGAIN_S)
     return []
+
+
+def trusting(ca: str) -> ssl.SSLContext:
+    """Accepts the CAs that curl and Go accept. Python's default context is stricter."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.load_verify_locations(ca)
+    return context
 
 
 if __name__ == "__main__":

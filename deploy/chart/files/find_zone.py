@@ -17,7 +17,7 @@ ANSWER_S = 10
 
 def ask(machine: str, label: str) -> str:
     host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
-    context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
+    context = trusting(ACCOUNT / "ca.crt")
     connection = HTTPSConnection(host, port, timeout=ANSWER_S, context=context)
     token = (ACCOUNT / "token").read_text().strip()
     connection.request("GET", f"/api/v1/nodes/{machine}", headers={"Authorization": f"Bearer {token}"})
@@ -27,6 +27,14 @@ def ask(machine: str, label: str) -> str:
     if not (zone := json.load(response)["metadata"].get("labels", {}).get(label)):
         raise OSError(f"expected the label {label} on it")
     return str(zone)
+
+
+def trusting(ca: Path) -> ssl.SSLContext:
+    """Accepts the CAs that curl and Go accept. Python's default context is stricter."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.load_verify_locations(ca)
+    return context
 
 
 if __name__ == "__main__":

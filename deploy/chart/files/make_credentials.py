@@ -95,7 +95,7 @@ def serves_strangers(host: str) -> bool:
 def ask(method: str, path: str, body: object = None) -> Any:
     """Asks the API server about this namespace. Returns None for an object that does not exist."""
     host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
-    context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
+    context = trusting(ACCOUNT / "ca.crt")
     namespace, token = ((ACCOUNT / file).read_text().strip() for file in ("namespace", "token"))
     connection = HTTPSConnection(host, port, timeout=ANSWER_S, context=context)
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
@@ -108,6 +108,14 @@ def ask(method: str, path: str, body: object = None) -> Any:
     if response.status >= 300:
         raise OSError(f"{method} {path}: {response.status} {response.read().decode()}")
     return json.load(response)
+
+
+def trusting(ca: Path) -> ssl.SSLContext:
+    """Accepts the CAs that curl and Go accept. Python's default context is stricter."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.load_verify_locations(ca)
+    return context
 
 
 if __name__ == "__main__":

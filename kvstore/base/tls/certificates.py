@@ -155,10 +155,11 @@ def client_context(
 
     Raises:
         CertificateError: a file is unusable."""
-    context = ssl.create_default_context() if ca is None else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if ca is None:
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.load_default_certs()
     else:
         load_authorities(context, ca)
     if certificate is not None:
