@@ -16,7 +16,9 @@ import ssl
 import subprocess
 import sys
 import tempfile
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any
@@ -24,6 +26,9 @@ from typing import Any
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 PORT = 7401
 ANSWER_S = 10
+AGAIN_S = 1
+PATIENCE_S = 60
+"""A new pod's network may refuse connections at first."""
 USERS = {"admin": "admin", "backup": "chart-backup", "gateway": "chart-gateway", "metrics": "chart-metrics"}
 """By the keys of their tokens in the Secret."""
 KEEP_OPEN = (
@@ -94,20 +99,35 @@ def serves_strangers(host: str) -> bool:
 
 def ask(method: str, path: str, body: object = None) -> Any:
     """Asks the API server about this namespace. Returns None for an object that does not exist."""
+    end_s = time.monotonic() + PATIENCE_S
+    while True:
+        try:
+            status, answer = send(method, path, body)
+        except OSError, HTTPException:
+            if time.monotonic() > end_s:
+                raise
+        else:
+            # A POST conflicts with an earlier try whose answer was lost.
+            if (method, status) in (("GET", 404), ("POST", 409)):
+                return None
+            if status < 300:
+                return json.loads(answer)
+            if (status < 500 and status != 429) or time.monotonic() > end_s:
+                raise OSError(f"{method} {path}: {status} {answer.decode()}")
+        time.sleep(AGAIN_S)
+
+
+def send(method: str, path: str, body: object) -> tuple[int, bytes]:
     host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
     context = trusting(ACCOUNT / "ca.crt")
     namespace, token = ((ACCOUNT / file).read_text().strip() for file in ("namespace", "token"))
-    connection = HTTPSConnection(host, port, timeout=ANSWER_S, context=context)
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
-    connection.request(
-        method, f"/api/v1/namespaces/{namespace}/{path}", json.dumps(body) if body else None, headers
-    )
-    response = connection.getresponse()
-    if (method, response.status) == ("GET", 404):
-        return None
-    if response.status >= 300:
-        raise OSError(f"{method} {path}: {response.status} {response.read().decode()}")
-    return json.load(response)
+    with closing(HTTPSConnection(host, port, timeout=ANSWER_S, context=context)) as connection:
+        connection.request(
+            method, f"/api/v1/namespaces/{namespace}/{path}", json.dumps(body) if body else None, headers
+        )
+        response = connection.getresponse()
+        return response.status, response.read()
 
 
 def trusting(ca: Path) -> ssl.SSLContext:
