@@ -434,6 +434,11 @@ def keys_given(made: dict) -> dict[str, set[str]]:
     return found
 
 
+def test_a_claim_template_has_the_fields_that_the_api_server_would_add() -> None:
+    [claim] = rendered()["StatefulSet", "kvstore"]["spec"]["volumeClaimTemplates"]
+    assert (claim["apiVersion"], claim["kind"]) == ("v1", "PersistentVolumeClaim")
+
+
 def test_each_pod_gets_only_the_credentials_that_it_needs_and_rendering_makes_none() -> None:
     values = {f"{part}__enabled": True for part in ("backup", "archive", "gateway", "serviceMonitor")}
     made = rendered(**values, gateway__config=GATEWAY)

@@ -18,7 +18,10 @@ spec:
       app.kubernetes.io/component: store
   {{- include "kvstore.storePods" . | nindent 2 }}
   volumeClaimTemplates:
-    - metadata: {name: data}
+    # The API server adds these two fields, so tools like Argo CD would see a difference without them.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.store.storage.className }}
