@@ -19,8 +19,8 @@ KVCTL_CA=/etc/kvstore/archiver/ca.crt
 KVCTL_TOKEN_FILE=/etc/kvstore/archiver/token
 """
 _PROMETHEUS_JOB: Final = """\
-# Copy this folder to /etc/prometheus/kvstore, let Prometheus' user own it, and name this file in
-# `scrape_config_files`. The alerts and the dashboard use this job's name.
+# Copy this folder to /etc/prometheus/kvstore, and let Prometheus' user own it. Add this job to
+# `scrape_configs` in prometheus.yml. The alerts and the dashboard use this job's name.
 scrape_configs:
   - job_name: kvstore
     scheme: https
