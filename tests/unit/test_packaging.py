@@ -93,3 +93,9 @@ def test_systemd_understands_the_units_of_backups(tmp_path: Path) -> None:
     ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.parametrize("unit", sorted(UNIT.parent.glob("*.service")), ids=lambda unit: unit.name)
+def test_a_unit_starts_after_the_clock_is_set_but_pulls_in_no_wait_for_that(unit: Path) -> None:
+    lines = [line for line in unit.read_text().splitlines() if "time-sync" in line or "-wait" in line]
+    assert [line.partition("=")[0] for line in lines] == ["After"]
