@@ -42,6 +42,8 @@ as="--reuid $(value User) --regid $(value User) --clear-groups"
 as="$as --inh-caps +dac_read_search --ambient-caps +dac_read_search"
 eval "setpriv $as $(value ExecStart) >$3.log 2>&1 </dev/null &"
 """
+RUNUSER = '#!/bin/sh\n[ -z "${CHECKS_PYTHON-}" ] || PATH=/usr/sbin:/sbin exec runuser "$@"\n'
+"""Accepts this checkout's Python, which may be in a home directory."""
 
 
 class Site:
@@ -50,7 +52,8 @@ class Site:
         hosts = [*(f"10.0.0.{number}" for number in range(1, 6)), OWN]
         self._network = stack.enter_context(closing(Network(hosts, "chaos.targets.bridge")))
         (programs := directory / "bin").mkdir()
-        for name, text in {"systemctl": SYSTEMCTL, "sudo": '#!/bin/sh\nexec "$@"\n'}.items():
+        stand_ins = {"systemctl": SYSTEMCTL, "sudo": '#!/bin/sh\nexec "$@"\n', "runuser": RUNUSER}
+        for name, text in stand_ins.items():
             (programs / name).write_text(text)
             (programs / name).chmod(0o755)
         self._path = f"{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -165,3 +168,15 @@ def test_install_takes_only_its_machines_folder_and_add_user_waits_and_replaces_
     assert "the role spare exists" in site.run(OWN, "orders/add-user spare admin", 2)
     roles = json.loads(site.run(OWN, "kvctl --context orders role ls -o json"))["roles"]
     assert [each["role"] for each in roles if "admin" in each["grants"]] == ["admin"]
+
+
+def test_install_refuses_a_python_that_the_unit_cannot_run(site: Site) -> None:
+    home = site.home("10.0.0.1")
+    site.run("10.0.0.1", "kvctl init --name orders --hosts 10.0.0.1,10.0.0.2,10.0.0.3")
+    private = f"mkdir -m 700 own; ln -s {Path(sys.executable).resolve()} own/python3.14; rm /opt/kvstore"
+    install = f"CHECKS_PYTHON=1 PYTHON={home}/own/python3.14 sh orders/n1/install kvstore"
+    assert "Then repeat with PYTHON" in site.run("10.0.0.1", f"{private}; {install}", 2)
+    links = f"ln -s {home}/own/python3.14 python; ln -s python kvstored"
+    kept = f"(mkdir -p /opt/kvstore/bin; cd /opt/kvstore/bin; {links})"
+    assert "remove /opt/kvstore" in site.run("10.0.0.1", f"{kept}; {install}", 2)
+    site.run("10.0.0.1", "test ! -e /etc/systemd/system/kvstore.service")
