@@ -78,7 +78,7 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
     async def _join_beginning(self) -> None:
         if (task := self._beginning) is not None:
             # A forked child lacks its parent's task.
-            if not task.done() and task.get_loop() is self._driver.check_loop():
+            if task.get_loop() is self._driver.check_loop() and not task.done():
                 await asyncio.wait([task])
             failure, self._failure, self._beginning = self._failure, None, None
             if failure is not None:

@@ -266,6 +266,7 @@ def test_without_await_python_warns_and_on_another_loop_nothing_is_sent(name):
             outcome(row.call, Forgetful(made.loop, made.target))
         found = outcome(row.call, Awaiting(other.loop, made.target))
         assert found is RuntimeError or found is row.first is TypeError
-        # A live value reads its key and starts its watch in the background, at any moment.
-        background = ("/v1/watch", "/v1/routes", *(["/v1/kv?start="] if name.startswith("Live.") else []))
+        # A live value or a watch lists its key in the background, at any moment.
+        listing = ["/v1/kv?start="] if name.startswith(("Live.", "Watch.")) else []
+        background = ("/v1/watch", "/v1/routes", *listing)
         assert not [seen for seen in cluster.seen if not seen.target.startswith(background)]
