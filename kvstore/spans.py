@@ -1,6 +1,6 @@
 """Ranges of keys, and sets of them. Nodes and clients must agree on what a transaction's range covers."""
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 
@@ -12,24 +12,22 @@ type Span = tuple[bytes, bytes | None]
 
 
 class Spans:
-    """The keys that lie in any of some spans. Immutable."""
+    """The keys that lie in any of some spans."""
 
     __slots__ = ("_bounds",)
 
-    def __init__(self, spans: Iterable[Sequence[bytes | None]] = ()) -> None:
+    def __init__(self, spans: Iterable[Span] = ()) -> None:
         self._bounds: list[bytes] = []
         """Starts and ends in turn. The last end is missing if there is no upper bound."""
+        for start, end in spans:
+            self.add(start, end)
+
+    def add(self, start: bytes, end: bytes | None) -> None:
         bounds = self._bounds
-        for start, end in sorted(((start or b"", end) for start, end in spans), key=lambda span: span[0]):
-            if len(bounds) % 2:
-                break
-            if end is not None and end <= start:
-                continue
-            if bounds and start <= bounds[-1]:
-                reached = bounds.pop()
-                bounds += () if end is None else (max(reached, end),)
-            else:
-                bounds += (start,) if end is None else (start, end)
+        if end is None or start < end:
+            low, high = bisect_left(bounds, start), len(bounds) if end is None else bisect_right(bounds, end)
+            # An odd place lies inside a span, which then has the bound already.
+            bounds[low:high] = ([] if low % 2 else [start]) + ([] if end is None or high % 2 else [end])
 
     def __bool__(self) -> bool:
         return bool(self._bounds)
@@ -48,6 +46,14 @@ class Spans:
 
     def among(self, keys: Iterable[bytes]) -> list[bytes]:
         return [key for key in keys if key in self] if self._bounds else []
+
+
+def first_within(keys: Sequence[bytes], spans: Iterable[Span]) -> bytes | None:
+    """Return one of the sorted keys that lies in one of the spans, if there is any."""
+    for start, end in spans:
+        if (at := bisect_left(keys, start)) < len(keys) and (end is None or keys[at] < end):
+            return keys[at]
+    return None
 
 
 def span_of(prefix: bytes = b"", start: bytes = b"", end: bytes = b"") -> Span:

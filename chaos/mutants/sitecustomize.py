@@ -182,7 +182,7 @@ def ranges_are_not_locked() -> None:
     """A prepared transaction neither locks the ranges that it has counted, nor is held up by inserts."""
     from kvstore.store.txn.intents import Intents
 
-    replace(Intents, "_join_spans", lambda self: None)
+    replace(Intents, "_lock_spans", lambda self, txid, spans: None)
     replace(Intents, "is_written_within", lambda self, spans: False)
 
 

@@ -129,7 +129,7 @@ class OptimisticTxn:
             return None
         item = self._reads[key]
         if written is not None:
-            item = item or Item(key, b"0", 0, 0, 0, ttl_s=_ttl_s(written), content_type=codec.OCTETS)
+            item = item or _created_by(written)
             item = replace(item, value=self._added(key, item.value), revision=0, create_revision=0, version=0)
         return (item,)
 
@@ -149,8 +149,10 @@ class OptimisticTxn:
         with self._naming(key):
             return increments.added(value, *self._incrs[key])
 
-    def _written_in(self, keys: TxnRange) -> list[bytes]:
-        return keys.spans.among(key for key in self._writes if isinstance(key, bytes))
+    def _written_in(self, keys: TxnRange) -> dict[bytes, str]:
+        """Return the name of each buffered write in the range, by its key."""
+        stored = (key for key in [*self._writes] if isinstance(key, bytes))
+        return {key: self._writes[key].name for key in keys.spans.among(stored)}
 
     def _with_range_names(self, keys: Collection[object]) -> list[Any]:
         """Return the keys, behind the names of the ranges that were read and have any of them."""
@@ -189,9 +191,11 @@ class OptimisticTxn:
                 if written.name == "put":
                     item = _item_of(written, result.revision, result.version)
                 elif written.name == "incr":
-                    item = Item(
-                        key, b"%d" % result.value, revision=result.revision, version=0, create_revision=0
-                    )
+                    if not self._has_read(key):
+                        continue  # Its TTL, lease and type are unknown, so a later read asks the store.
+                    item = self._reads[key] or _created_by(written)
+                    value, version = b"%d" % result.value, item.version + 1
+                    item = replace(item, value=value, revision=result.revision, version=version)
                 self._applied[key] = item
                 if key in self._reads:  # the next commit must not conflict with this one
                     self._remember(key, item)
@@ -204,6 +208,11 @@ def _item_of(put: Operation[Any], revision: int, version: int) -> Item:
     return Item(
         put.key, fields["value"], revision, 0, version, fields.get("lease"), _ttl_s(put), content_type
     )
+
+
+def _created_by(incr: Operation[Any]) -> Item:
+    """Return what an absent key counts as for this incr."""
+    return Item(incr.key, b"0", 0, 0, 0, ttl_s=_ttl_s(incr), content_type=codec.OCTETS)
 
 
 def _ttl_s(write: Operation[Any]) -> float | None:

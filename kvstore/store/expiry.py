@@ -20,7 +20,7 @@ from kvstore.store.format import keys
 from kvstore.store.format.records import CHANGE_EXPIRE
 from kvstore.store.kv import mvcc
 from kvstore.store.kv.attachments import find_lease, set_lease_deadline
-from kvstore.store.kv.ops import Expire, ExpireResult, ExpireUntil
+from kvstore.store.kv.ops import EXPIRE_UNTIL, Expire, ExpireResult, ExpireUntil
 from kvstore.store.leases.apply import expire_lease
 from kvstore.store.leases.ends import expire_tombstone
 from kvstore.store.locks.queue import expire_claim, expire_entry
@@ -77,7 +77,7 @@ def apply_expire(batch: WriteBatch, op: Expire) -> Steps[ExpireResult]:
 
 
 def _expire_key(batch: WriteBatch, due_ms: int, key: bytes) -> bool:
-    if batch.intents.holds(key):
+    if batch.intents.spares(key, EXPIRE_UNTIL):
         return False
     head = batch.head(keys.HEAD + key)
     mvcc.remove(batch, key, CHANGE_EXPIRE, head)

@@ -9,13 +9,19 @@ A prepare that is still behind other writes after half of its timeout leaves the
 took longer than the timeout, each prepare would reach the front with no time left for its other shards, and
 none would commit.
 
+Expiry and the end of a lease pass over locked keys, and come again. Overlapping transactions could keep a
+range locked for ever, so after such an op has met a locked range, the next one waits and claims that key.
+
 A read waits only for the transactions that had locked its keys when it arrived. Later transactions were
 undecided at that time, so the read may be ordered before them. At the deadline, reads and writes fail with
 `conflict`, which is always safe to retry (pitfall 35 in docs/pitfalls.md).
 """
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any, Final, NamedTuple
+
+from sortedcontainers import SortedList
 
 from kvstore.errors import Overloaded, TxnConflict, naming
 from kvstore.node.replication.calls import Call, ReadCall, Stage, WriteCall
@@ -27,6 +33,8 @@ from kvstore.store.txn.intents import Intents, Needs, needs_of
 CALLS_MAX: Final = 4096
 BYTES_MAX: Final = 16 << 20
 """Bounds on the blocked calls of one replica. Further calls fail with `overloaded`."""
+EXPIRY_WAIT_S: Final = 0.25
+"""How long expiry waits for a locked range, because the shard's other deadlines wait too."""
 EARLY_S: Final = 0.1
 """A forwarded call fails this long before its deadline, so that the reply still arrives in time."""
 
@@ -35,6 +43,7 @@ class _HeldWrite(NamedTuple):
     call: WriteCall
     ops: list[commands.Packed]
     needs: Needs
+    is_expiry: bool = False
 
     @property
     def is_prepare(self) -> bool:
@@ -48,19 +57,26 @@ class _Claims:
         self._shared: set[bytes] = set()
         self._exclusive: set[bytes] = set()
         self._spans = Spans()
+        self._sorted: SortedList[bytes] | None = None
+        """The exclusive keys, from the first time that a range is tested against them."""
 
     def add(self, held: _HeldWrite) -> None:
         self._shared |= held.needs.shared
+        if self._sorted is not None:
+            self._sorted.update(held.needs.exclusive - self._exclusive)
         self._exclusive |= held.needs.exclusive
-        if held.needs.spans:
-            self._spans = Spans((*self._spans, *held.needs.spans))
+        for start, end in held.needs.spans:
+            self._spans.add(start, end)
 
     def forbid(self, needs: Needs) -> set[bytes]:
         """The keys at which these locks would conflict with a claim."""
         shared, exclusive, spans = needs
         claimed = (self._exclusive & shared) | (self._exclusive & exclusive) | (self._shared & exclusive)
-        if spans or self._spans:
-            claimed.update(Spans(spans).among(self._exclusive), self._spans.among(exclusive))
+        claimed.update(self._spans.among(exclusive))
+        for start, end in spans:
+            if self._sorted is None:
+                self._sorted = SortedList(self._exclusive)
+            claimed.update(islice(self._sorted.irange(start, end, inclusive=(True, False)), 1))
         return claimed
 
 
@@ -78,7 +94,7 @@ class TxnWaiters:
         self._starving: list[_HeldWrite] = []
         """The writes other than prepares that have been blocked again after they were freed."""
         self._leaves_at: dict[WriteCall, float] = {}
-        """For each waiting prepare, the time by which it must have reached the front of the line."""
+        """For each waiting prepare or expiry, the time by which it must have reached the front of the line."""
         self._byte_count = 0
         self._releases_seen = -1
         self.met_seen = 0
@@ -94,15 +110,16 @@ class TxnWaiters:
         yield from (held.call for held in self._writes)
         yield from (held.call for held in self._reads)
 
-    def hold_write(self, call: WriteCall) -> None:
-        """Keep a write that is blocked by a lock or a claim."""
+    def hold_write(self, call: WriteCall, expired_key: bytes | None = None) -> None:
+        """Keep a write that is blocked by a lock or a claim, or one that must wait to expire a key."""
         call.stage = Stage.WAITING
         if not (call.waits_for_locks or call.is_doubtful):
             call.fail(TxnConflict("a transaction holds a key of one of these writes", batch=True))
         elif call.done is not None and self._has_room(call, len(call.command)):
             self._byte_count += len(call.command)
             ops = commands.decode(call.command)[1]
-            held = _HeldWrite(call, ops, needs_of(ops))
+            needs = needs_of(ops) if expired_key is None else Needs(set(), {expired_key}, [])
+            held = _HeldWrite(call, ops, needs, is_expiry=expired_key is not None)
             place = len(self._writes)
             if call in self._freed and not held.is_prepare:
                 self._starving.append(held)
@@ -120,9 +137,14 @@ class TxnWaiters:
         call.fail(Overloaded(f"{len(self)} requests wait for transactions on this shard", retry_after=1))
         return False
 
-    def must_yield(self, call: WriteCall) -> bool:
-        """Whether `call` is a prepare that needs claimed keys. If so, this method has failed the call, or has
-        queued it if the prepare is allowed to wait."""
+    def must_yield(self, call: WriteCall, intents: Intents) -> bool:
+        """Whether `call` is a prepare that needs claimed keys, or must wait to expire a key. If so, this
+        method has failed the call, or has queued it if it is allowed to wait."""
+        if intents.passed_over and intents.spans.among(intents.passed_over.values()):
+            ops = commands.decode(call.command)[1]
+            if ops and (key := intents.passed_over.pop(ops[0][0], None)) and key in intents.spans:
+                self.hold_write(call, key)
+                return True
         starving = self._starving_claims() if self._starving else None
         if not (self._writes or starving):
             return False
@@ -149,7 +171,7 @@ class TxnWaiters:
         writes, kept, claims, starving = [], [], _Claims(), self._starving_claims()
         for held in self._writes:
             yields = held.is_prepare and starving.forbid(held.needs)
-            if yields or claims.forbid(held.needs) or intents.holds_up(held.ops):
+            if yields or claims.forbid(held.needs) or intents.holds_up(held.ops, held.needs):
                 kept.append(held)
             else:
                 writes.append(held.call)
@@ -178,7 +200,7 @@ class TxnWaiters:
 
     def expire(self, now: float, intents: Intents) -> None:
         """Fail the calls that have reached their deadline, and drop all answered calls."""
-        self._shed_prepares(now)
+        self._shed(now)
         for call in self:
             if call.done is not None and now >= call.deadline - (EARLY_S if call.is_forwarded else 0.0):
                 conflict = TxnConflict("a transaction held a key of this request until its deadline")
@@ -193,14 +215,19 @@ class TxnWaiters:
             claims.add(held)
         return claims
 
-    def _shed_prepares(self, now: float) -> None:
+    def _shed(self, now: float) -> None:
         known, self._leaves_at = self._leaves_at, {}
         ahead = _Claims()
         for held in self._writes:
             call = held.call
             if call.done is None:
                 continue
-            if held.is_prepare:
+            if held.is_expiry:
+                self._leaves_at[call] = known.get(call, now + EXPIRY_WAIT_S)
+                if now >= self._leaves_at[call]:
+                    call.fail(TxnConflict("a transaction holds the range of an expired key"))
+                    continue
+            elif held.is_prepare:
                 leaves_at = self._leaves_at[call] = known.get(call, (now + call.deadline) / 2)
                 if now >= leaves_at and (claimed := ahead.forbid(held.needs)):
                     conflict = TxnConflict("too many transactions wait for a key of this one")

@@ -28,10 +28,17 @@ type InFlight = dict[LogIndex, tuple[Term, list[WriteCall]]]
 
 class Writes:
     def __init__(
-        self, shard: ShardId, core: Core, limits: ReplicaLimits, txn_waiters: TxnWaiters, reroute: Reroute
+        self,
+        shard: ShardId,
+        core: Core,
+        machine: Machine,
+        limits: ReplicaLimits,
+        txn_waiters: TxnWaiters,
+        reroute: Reroute,
     ) -> None:
         self._shard = shard
         self._core = core
+        self._machine = machine
         self.limits = limits
         self._txn_waiters = txn_waiters
         self._reroute = reroute
@@ -60,7 +67,7 @@ class Writes:
         deferred = self.deferred
         if deferred is not None and call.deadline < math.inf and len(deferred) < self.limits.queue_ops_max:
             deferred.append(call)
-        elif not self._txn_waiters.must_yield(call):
+        elif not self._txn_waiters.must_yield(call, self._machine.intents):
             self.admit(call)
 
     def admit(self, call: WriteCall) -> None:

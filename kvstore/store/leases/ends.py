@@ -17,7 +17,7 @@ from kvstore.store.format import keys
 from kvstore.store.format.records import CHANGE_DELETE, CHANGE_EXPIRE
 from kvstore.store.kv import mvcc
 from kvstore.store.leases.apply import EXPIRED
-from kvstore.store.leases.ops import Ended, EndedResult
+from kvstore.store.leases.ops import ENDED, Ended, EndedResult
 from kvstore.store.ops import applies
 from kvstore.store.results import OK
 from kvstore.store.slices import Steps
@@ -56,7 +56,7 @@ def _delete(
     for key in _keys_of(batch, written, lease_id, generation):
         if deleted == room or held == KEYS_MAX:
             return deleted, False
-        if batch.intents.holds(key):
+        if batch.intents.spares(key, ENDED):
             held += 1
         else:
             mvcc.remove(batch, key, change)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from kvstore.spans import Span, Spans
+from kvstore.spans import Span, Spans, first_within
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.ops import KEY_CODES, Packed, unpack
@@ -122,6 +122,9 @@ class Intents:
         """Increases whenever locks are released. Waiting calls are checked again when it changes."""
         self.met = 0
         """Counts the commands that applied as LOCKED."""
+        self.passed_over: dict[int, bytes] = {}
+        """By the code of an op that expires keys: a key that it has left because its range was locked. Only
+        the leader looks at this, to let the next such op wait for that key."""
         self.reset()
 
     def reset(self) -> None:
@@ -132,6 +135,8 @@ class Intents:
         self._spans_by_holder: dict[bytes, list[Span]] = {}
         self.spans = Spans()
         """The locked ranges. Readers pass them, so `applied` needs no copy."""
+        self._written: list[bytes] | None = None
+        """Caches the keys with an exclusive lock, sorted."""
         self.exclusive_count = 0
         self.prepared_count = 0
         self.pending: dict[bytes, Pending] = {}
@@ -257,8 +262,12 @@ class Intents:
         for key in record.exclusive:
             self._set(key, KeyLock(True, (txid,)))
         if spans := record.spans:
-            self._spans_by_holder[txid] = spans
-            self._join_spans()
+            self._lock_spans(txid, spans)
+
+    def _lock_spans(self, txid: bytes, spans: list[Span]) -> None:
+        self._spans_by_holder[txid] = spans
+        for start, end in spans:
+            self.spans.add(start, end)
 
     def unlock(self, txid: bytes, record: Prepared) -> None:
         """Releases the transaction's locks. The caller must replace its record."""
@@ -268,16 +277,13 @@ class Intents:
             left = tuple(holder for holder in lock.holders if holder != txid)
             self._set(key, KeyLock(lock.is_exclusive, left))
         if self._spans_by_holder.pop(txid, None):
-            self._join_spans()
+            self.spans = Spans(chain.from_iterable(self._spans_by_holder.values()))
         if record.identity is not None:
             self._identities.pop((record.identity.session, record.identity.sequence), None)
         self.releases += 1
 
-    def _join_spans(self) -> None:
-        self.spans = Spans(chain.from_iterable(self._spans_by_holder.values()))
-
     def _set(self, key: bytes, lock: KeyLock) -> None:
-        old = self.locks.pop(key, None)
+        old, self._written = self.locks.pop(key, None), None
         self.exclusive_count += lock.is_exclusive and bool(lock.holders)
         self.exclusive_count -= old is not None and old.is_exclusive
         if lock.holders:
@@ -291,7 +297,15 @@ class Intents:
         """Whether a key of these spans has an exclusive lock."""
         if not (spans and self.exclusive_count):
             return False
-        return any(self.locks[key].is_exclusive for key in Spans(spans).among(self.locks))
+        if self._written is None:
+            self._written = sorted(key for key, lock in self.locks.items() if lock.is_exclusive)
+        return first_within(self._written, spans) is not None
+
+    def spares(self, key: bytes, code: int) -> bool:
+        """Like `holds`, for an op that leaves a locked key to its next run, and does not apply as LOCKED."""
+        if key in self.spans:
+            self.passed_over[code] = key
+        return self.holds(key)
 
     def is_blocked(self, shared: Iterable[bytes], exclusive: Iterable[bytes]) -> bool:
         """Whether an existing lock conflicts with taking these shared and exclusive locks."""
@@ -308,13 +322,11 @@ class Intents:
         """Whether any of the ops conflicts with a lock."""
         return any(self.holds(op[1]) if op[0] in KEY_CODES else unpack(op).is_blocked(self) for op in ops)
 
-    def holds_up(self, ops: Sequence[Packed]) -> bool:
+    def holds_up(self, ops: Sequence[Packed], needs: Needs) -> bool:
         """Whether the leader must delay proposing the command, because a key that it needs is locked. Unlike
         `meets`, this also considers the keys of `Prepare` ops."""
-        if self.meets(ops):
-            return True
-        shared, exclusive, spans = needs_of(ops)
-        return self.is_blocked(shared, exclusive) or self.is_written_within(spans)
+        shared, exclusive, spans = needs
+        return self.meets(ops) or self.is_blocked(shared, exclusive) or self.is_written_within(spans)
 
     def locked(self, ops: Sized) -> CommandResult:
         """Counts a command that conflicts with a lock, and returns its result."""

@@ -2,11 +2,13 @@
 
 # ruff: noqa: F811 - the fixtures are imported
 
+import asyncio
 from random import Random
 
 import pytest
 
-from kvstore.client import Client, Conflict, InvalidArgument, TooLarge, op, when_range
+from kvstore.client import AsyncClient, Client, Conflict, InvalidArgument, TooLarge, op, when_range
+from kvstore.client.transactions import commit
 from tests.support.either_client import cluster, kv  # noqa: F401
 
 
@@ -181,3 +183,35 @@ def test_a_commit_inside_the_function_ends_its_ranges(kv, prefix):
 
     kv.transact(body)
     assert kv.get(prefix + "y").text == "4"
+
+
+def test_a_scan_after_a_commit_shows_one_newer_state(kv, other, prefix):
+    with kv.txn() as t:
+        t.get(prefix + "d")
+        t.delete(prefix + "b")
+        t.commit()
+        other.commit([], [op.put(prefix + name, "new") for name in "bdf"])
+        assert [row.text for row in t.scan(prefix=prefix, limit=3)] == ["new"] * 3
+
+
+async def test_a_scan_shows_the_writes_of_another_task_wholly_or_not_at_all(cluster, prefix):
+    async def move(t):
+        for _ in range(3):
+            await asyncio.sleep(0)
+        t.delete(prefix + "b")
+        t.put(prefix + "c", "c")
+
+    async with AsyncClient(*cluster.endpoints, timeout=600) as kv, kv.txn() as t:
+        rows, _ = await asyncio.gather(t.scan(prefix=prefix, limit=2), move(t))
+    assert [row.text for row in rows] == ["c", "d"]
+
+
+def test_the_name_of_a_range_is_no_longer_than_a_key(cluster):
+    compare = {"prefix": "a" * 5000, "start": "b", "count": {"eq": 0}}
+    with Client(*cluster.endpoints) as kv, pytest.raises(TooLarge):
+        kv.fetch("POST", "/v1/txn", {"if": [compare]})
+
+
+def test_a_commit_that_is_routed_by_no_key_still_knows_what_it_writes():
+    call = commit([when_range(end="m").count.lt(9)], [op.put("a", "")], [])
+    assert [*call.written.keys] == [b"a"]

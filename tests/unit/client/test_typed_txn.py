@@ -57,3 +57,15 @@ def test_a_value_that_does_not_fit_is_named(kv):
     kv.put("w/ann", "[]")
     with pytest.raises(InvalidValue, match="w/ann"):
         kv.transact(lambda t: t.typed(Wallet).scan(prefix="w/"))
+
+
+@pytest.mark.parametrize("reads_first", [False, True])
+def test_an_update_after_a_committed_incr_keeps_the_ttl(kv, reads_first):
+    kv.put("n", "1", ttl="1h")
+    with kv.txn() as t:
+        if reads_first:
+            t.get("n")
+        t.incr("n")
+        t.commit()
+        t.typed(int).update("n", lambda number: number + 1)
+    assert (kv.get("n").text, kv.get("n").ttl_s is None) == ("3", False)

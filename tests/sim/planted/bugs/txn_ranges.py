@@ -30,7 +30,7 @@ def commit_forgets_ranges() -> Iterator[None]:
     0, "a prepare does not lock the ranges that it has counted", aim=SEATS, sign="locked range|write skew"
 )
 def range_is_not_locked() -> Iterator[None]:
-    with patch.object(Intents, "_join_spans", lambda self: None):
+    with patch.object(Intents, "_lock_spans", lambda self, txid, spans: None):
         yield
 
 
@@ -59,4 +59,15 @@ def range_counts_as_unchanged() -> Iterator[None]:
 )
 def round_passes_prepared_inserts() -> Iterator[None]:
     with patch.object(ReadKeys, "conflicting_keys", lambda self, locked: (*self.whole, *self.bare)):
+        yield
+
+
+@planted(
+    0,
+    "expiry does not wait for a locked range",
+    shown_by=STORIES + "test_a_ttl_ends_in_a_range_that_is_never_without_a_lock",
+    sign="never expires",
+)
+def expiry_claims_nothing() -> Iterator[None]:
+    with patch.object(Intents, "spares", lambda self, key, code: self.holds(key)):
         yield

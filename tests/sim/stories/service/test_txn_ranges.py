@@ -1,5 +1,6 @@
 """Counts and numbers in transactions over several shards."""
 
+import math
 from functools import partial
 from typing import Any
 
@@ -8,6 +9,8 @@ import pytest
 
 from kvstore import levels
 from kvstore.errors import NotApplied
+from kvstore.store import commands
+from kvstore.store.txn.ops import COUNT, Prepare
 from tests.sim.stages.bank import Bank, get, incr, put
 from tests.sim.stages.rivals import rivals_in, started
 from tests.sim.stages.script import N1, N2, N3
@@ -98,6 +101,52 @@ def test_nothing_enters_or_leaves_a_range_between_vote_and_decision() -> None:
     script.run(1.0)
     assert [script.get(N1, key).status for key in (new, kept, expiring, leased)] == [200, 404, 404, 404]
     bank.settle()
+
+
+@pytest.mark.slow
+def test_a_ttl_ends_in_a_range_that_is_never_without_a_lock() -> None:
+    expire_beside_counts(by_lease=False)
+
+
+@pytest.mark.slow
+def test_a_lease_ends_in_a_range_that_is_never_without_a_lock() -> None:
+    expire_beside_counts(by_lease=True)
+
+
+def expire_beside_counts(*, by_lease: bool) -> None:
+    bank = Bank()
+    script, seat = bank.script, bank.key_in(1, "seat/")
+    lease = msgspec.json.decode(script.ask(N1, "POST", "/v1/leases", b'{"ttl":"60s"}').body)["lease"]
+    answer_of(bank, bank.send(N2, [put(seat, "") | ({"lease": lease} if by_lease else {"ttl": "100ms"})]))
+    machine, counting = script.process(N2).node.host.replicas[1].machine, {}
+    for step in range(1000):
+        for caller in range(min(16, step)):
+            if caller not in counting or counting[caller].is_done:
+                counting[caller] = bank.send(
+                    (N1, N2, N3)[caller % 3], [incr(f"own{caller}", 1)], [count(lt=9)]
+                )
+        if step == 50 and by_lease:
+            script.send(N1, "DELETE", f"/v1/leases/{lease}")
+        script.run(0.001)
+        if not machine.head(b"h" + seat.encode()):
+            return
+    pytest.fail("the key never expires")
+
+
+@pytest.mark.slow
+def test_a_stuck_range_does_not_stop_other_keys_from_expiring() -> None:
+    bank = Bank()
+    script, other = bank.script, bank.key_in(1, "other")
+    keys = {bank.key_in(1, "seat/"): "100ms", other: "500ms"}
+    answer_of(bank, bank.send(N2, [put(key, "") | {"ttl": ttl} for key, ttl in keys.items()]))
+    machine = script.process(N2).node.host.replicas[1].machine
+    far_ms = machine.clock_ms + 50_000
+    counted = [b"seat/", COUNT, 0, [0, [[b"seat/", b"seat0"]], 1]]
+    stuck = Prepare(b"t", far_ms, [(1, far_ms), (99, far_ms)], [counted], [], [], None, False)
+    script.process(N2).node.router.write(1, commands.encode(None, [stuck]), True, math.inf)
+    script.run(1.5)
+    assert machine.intents.spans
+    assert [bool(machine.head(b"h" + key.encode())) for key in keys] == [True, False]
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ from kvstore.types import ShardId
 from tests.support.sim_files import SimFiles
 
 SHARD = ShardId(0)
+NO_LOCKS = Intents(MemoryEngines(SimFiles()).open("t"))
 
 
 class Caller:
@@ -156,18 +157,18 @@ def prepare(key: bytes, caller: Caller, *, waits: bool, is_read: bool = False) -
 
 def test_prepare_yields_to_a_call_that_waits_for_its_key(intents: Intents) -> None:
     waiting, caller = TxnWaiters(), Caller()
-    assert not waiting.must_yield(prepare(b"a", Caller(), waits=False)), "nobody waits yet"
+    assert not waiting.must_yield(prepare(b"a", Caller(), waits=False), NO_LOCKS), "nobody waits yet"
     waiting.hold_write(put(b"a", Caller()))
-    assert not waiting.must_yield(prepare(b"b", Caller(), waits=False))
-    assert waiting.must_yield(prepare(b"a", caller, waits=False))
+    assert not waiting.must_yield(prepare(b"b", Caller(), waits=False), NO_LOCKS)
+    assert waiting.must_yield(prepare(b"a", caller, waits=False), NO_LOCKS)
     assert isinstance(caller.error, TxnConflict)
-    assert not waiting.must_yield(put(b"a", Caller())), "a single write holds nothing"
+    assert not waiting.must_yield(put(b"a", Caller()), NO_LOCKS), "a single write holds nothing"
 
 
 def test_prepare_that_may_wait_queues_behind_earlier_calls(intents: Intents) -> None:
     waiting, first, second = TxnWaiters(), put(b"a", Caller()), prepare(b"a", Caller(), waits=True)
     waiting.hold_write(first)
-    assert waiting.must_yield(second)
+    assert waiting.must_yield(second, NO_LOCKS)
     let_go(intents)
     assert waiting.take_free(intents) == ([first], []), "the second would take the key away"
     assert waiting.take_free(intents) == ([second], [])
@@ -176,8 +177,8 @@ def test_prepare_that_may_wait_queues_behind_earlier_calls(intents: Intents) -> 
 def test_readers_of_a_key_do_not_stand_back_for_readers(intents: Intents) -> None:
     waiting, first = TxnWaiters(), prepare(b"a", Caller(), waits=True, is_read=True)
     waiting.hold_write(first)
-    assert not waiting.must_yield(prepare(b"a", Caller(), waits=False, is_read=True))
-    assert waiting.must_yield(prepare(b"a", Caller(), waits=False))
+    assert not waiting.must_yield(prepare(b"a", Caller(), waits=False, is_read=True), NO_LOCKS)
+    assert waiting.must_yield(prepare(b"a", Caller(), waits=False), NO_LOCKS)
 
 
 def test_claims_go_with_the_writes_that_made_them(intents: Intents) -> None:
@@ -185,8 +186,8 @@ def test_claims_go_with_the_writes_that_made_them(intents: Intents) -> None:
     waiting.hold_write(put(b"a", Caller()))
     waiting.hold_write(put(b"b", Caller()))
     assert len(waiting.take_free(intents)[0]) == 1, "of b"
-    assert waiting.must_yield(prepare(b"a", Caller(), waits=False))
-    assert not waiting.must_yield(prepare(b"b", Caller(), waits=False))
+    assert waiting.must_yield(prepare(b"a", Caller(), waits=False), NO_LOCKS)
+    assert not waiting.must_yield(prepare(b"b", Caller(), waits=False), NO_LOCKS)
 
 
 def test_only_a_prepare_behind_others_leaves_after_half_its_time(intents: Intents) -> None:

@@ -4,6 +4,7 @@ import pytest
 
 from kvstore.store import commands
 from kvstore.store.key_index.ops import IndexKeys
+from kvstore.store.restore.ops import BeginRestore, Restore
 from kvstore.store.results import LOCKED, OK
 from kvstore.store.txn import ranges
 from kvstore.store.txn.apply import NO, YES, decision_of
@@ -74,3 +75,14 @@ def test_counts_and_numbers_are_barred_below_their_level():
     op = Txn([count("eq", 0), compare(b"n", "number", "eq", -1)], [], [])
     assert {"count", "number"} <= {*commands.parts_used(commands.encode(None, [op]))}
     assert {"count", "number"} <= {*commands.parts_of_level(10)}
+
+
+@pytest.mark.parametrize("parts", [([count("eq", 0)], [], []), ([], [commands.put(b"r/a", b"")], [])])
+def test_a_restore_waits_for_a_transaction_of_the_empty_shard(tablet, parts):
+    prepare(tablet, b"t1", parts)
+    tablet.run(BeginRestore(b"id", 100))
+    fill = Restore(b"id", [commands.put(b"r/a", b"restored")])
+    assert tablet.run(fill) == [[LOCKED]]
+    decide(tablet, b"t1", commit=False)
+    tablet.run(fill)
+    assert tablet.value(b"r/a") == b"restored"
