@@ -63,6 +63,18 @@ def span_of(prefix: bytes = b"", start: bytes = b"", end: bytes = b"") -> Span:
     return low, None if high is None else max(low, high)
 
 
+def checked_span_of(prefix: bytes = b"", start: bytes = b"", end: bytes = b"") -> Span:
+    """Like `span_of`, for a transaction. Bounds that contradict each other would count 0, and so pass every
+    limit. Raises InvalidArgument for them."""
+    low, high = span_of(prefix, start, end)
+    if any(bound and bound < low for bound in (end, prefix_end(prefix))):
+        raise InvalidArgument(
+            f"no key can have the prefix {prefix!r:.80} and lie from {start!r:.80} up to {end!r:.80}: start "
+            "and end are whole keys, and start is the lower one, also in reverse"
+        )
+    return low, high
+
+
 def bounds_after(after: bytes, start: bytes, end: bytes, is_descending: bool) -> tuple[bytes, bytes]:
     """Return the bounds of what a scan of [start, end) reaches behind `after`. Empty means not given."""
     if not after:

@@ -6,7 +6,7 @@ from kvstore.base.encoding.api import check_ordered_bytes
 from kvstore.client import arguments
 from kvstore.client.arguments import INT64_MIN
 from kvstore.client.transport import codec
-from kvstore.spans import Span, span_of
+from kvstore.spans import Span, checked_span_of
 
 
 class Compare(NamedTuple):
@@ -129,4 +129,5 @@ def when_range(
 ) -> WhenRange:
     """Begin a compare for `commit`, of the keys that have the prefix and lie in `start` <= key < `end`."""
     given = {"prefix": prefix, "start": start, "end": end}
-    return WhenRange(span_of(**{name: arguments.octets(each or b"", name) for name, each in given.items()}))
+    bounds = {name: arguments.octets(each, name) for name, each in given.items() if each is not None}
+    return WhenRange(checked_span_of(**bounds))

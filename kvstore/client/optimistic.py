@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from kvstore.client.txn_range import TxnRange
 
 _CHANGED = "what the transaction has read has changed meanwhile"
-_RANGE_CHANGED = "a key has come or gone in the range that the transaction has read from here on"
+_RANGE_CHANGED = "keys have come or gone in a range that the transaction has read. Its start"
 
 
 class OptimisticTxn:

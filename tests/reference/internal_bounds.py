@@ -143,6 +143,7 @@ node.splits.copy: UNFLUSHED_RECORDS_MAX
 node.splits.driver: REST_S_MIN TURN_S_MAX
 node.telemetry.audit: BURSTS_MAX
 node.telemetry.activity: KEYS_MAX SLOW_REQUESTS_MAX
+node.txn.commit_lines: BUSY_MAX
 node.txn.coordinator: BACK_OFF_MAX_S FINISH_MAX
 node.txn.lines: PLACES_MAX
 node.txn.unlogged: ROUNDS_MAX

@@ -520,7 +520,8 @@ def problem(error: KvError) -> tuple[int, bytes, bytes]:
 def check_ordered_bytes(operand: bytes, where: str, by_number: str, by_bytes: str) -> None:
     """Refuse to order values against an operand that looks like a number, unless it is padded with zeros.
     The other arguments are how the caller writes this compare, and the two that it may mean."""
-    if re.fullmatch(rb"\s*[+-]?((0|[1-9][0-9,_]*)(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?\s*", operand):
+    bare = operand.strip(b" \t\r\n\"'")
+    if re.fullmatch(rb"[+-]?((0|[1-9][0-9,_]*)(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?", bare):
         raise InvalidArgument(
             f"{where} would order bytes, by which 5 is more than 30: use {by_number} to compare whole "
             f"numbers, or {by_bytes} if you mean the order of bytes"

@@ -129,6 +129,11 @@ def _compare(text: str, where: str) -> Compare:
         if subject == "value" and relation not in ("eq", "ne"):
             check_ordered_bytes(operand, f"{where}: KEY.value", "KEY.number", "KEY.bytes")
         return Compare(key, subject, relation, operand)
+    if subject in ("number", "count") and re.fullmatch(r"([\"']).*\1|.*[*\s]", found["key"], re.DOTALL):
+        raise click.UsageError(
+            f"{where}: {found['key']!r} would be taken as it stands, and so compare 0. Leave out the quotes, "
+            "the * or the blank. If they belong to the key, use a JSON document"
+        )
     try:
         number = int(found["operand"])
     except ValueError:

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterable
+from typing import Final
 
 from kvstore.node.replication.calls import Requester
 from kvstore.placement import ShardMap
@@ -10,7 +11,7 @@ from kvstore.store import commands
 from kvstore.store.kv.ops import lease_of
 from kvstore.store.queues.ops import Complete
 from kvstore.store.results import foreign_result
-from kvstore.store.txn.ops import COUNT, Compare, Get, Parts, RangeOperand, TxnResult
+from kvstore.store.txn.ops import COUNT, OPERATORS, Compare, Get, Parts, RangeOperand, TxnResult
 from kvstore.types import ShardId
 
 
@@ -47,6 +48,10 @@ class TxnPart:
         return [op.key for op in self.branches[branch] if isinstance(op, Get)]
 
 
+FAILING: Final[Parts] = ([Compare(b"\x00", COUNT, OPERATORS["eq"], RangeOperand(0, [], 1))], [], [])
+"""The part of a transaction that locks nothing, and does not succeed."""
+
+
 class TxnPlan:
     """`counts` holds the lengths of the else-branch and the then-branch."""
 
@@ -59,6 +64,8 @@ class TxnPlan:
         """The keys that either branch writes, without those of queues."""
         self.ranges: list[Compare] = []
         """The compares of counts, by their positions."""
+        self.is_hopeless = False
+        """A read has shown that a compare is false, and there is no else-branch."""
 
     @property
     def shards(self) -> list[ShardId]:

@@ -44,7 +44,7 @@ class Turns:
     ) -> tuple[TurnState, bytes | None]:
         """Wait for the turn at `keys`, at the leader of the key `home`. `wait_s` is the caller's patience
         over all its requests. Also returns a key at which others were ahead, if there is one."""
-        if not (keys and self._is_kept(home)):
+        if not (keys and self.is_kept(home)):
             return TurnState.NONE, None
         left_s = deadline - self._now()
         poll_s = max(0.0, min(wait_s, POLL_S, left_s / 2))
@@ -59,10 +59,10 @@ class Turns:
         return TurnState(state), behind
 
     def end(self, user: str, turn_id: str, home: bytes) -> None:
-        if self._is_kept(home):
+        if self.is_kept(home):
             self._send(home, TurnRequest(user, turn_id, []), self._now() + LAPSE_S, lambda *_: None)
 
-    def _is_kept(self, home: bytes) -> bool:
+    def is_kept(self, home: bytes) -> bool:
         router = self._router
         return router.level >= levels.TURNS and router.hears_leader(router.shard_of(home))
 

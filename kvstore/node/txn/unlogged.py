@@ -155,6 +155,18 @@ class UnloggedTxns:
         """Like `refute_here`, but by the shards' newest state."""
         return self._refuted(plan, *await self._ask(self._refutations(plan, identity), deadline))
 
+    async def has_false_count(self, plan: TxnPlan, deadline: float) -> bool:
+        """Whether a round shows a state in which the plan would do nothing, because a count is false."""
+        if self._may_read(plan) and not (plan.counts[False] or plan.acknowledges):
+            with suppress(KvError):
+                for _ in range(ROUNDS_MAX):
+                    look = await self._look(plan, self._passed(plan), deadline)
+                    if look is None or not look.failed_ranges:
+                        break
+                    if look.is_unchanged:
+                        return True
+        return False
+
     async def failed_keys(self, plan: TxnPlan, deadline: float) -> Sequence[bytes]:
         """Find keys that were in the way of a plan whose compares have failed in the log."""
         if not self._is_allowed or plan.counts[False]:

@@ -96,7 +96,9 @@ def parse(**compare):
     return parsed_tests(msgspec.convert({"if": [{"key": "k", **compare}]}, TxnDocument))
 
 
-@pytest.mark.parametrize("operand", ["30", "0", "-5", "+5", "0.5", ".5", "1e3", "1,000", " 30", "30\n"])
+@pytest.mark.parametrize(
+    "operand", ["30", "0", "-5", "+5", "0.5", ".5", "1e3", "1,000", " 30", "30\n", '"30"']
+)
 def test_bytes_are_not_ordered_against_what_looks_like_a_number(operand):
     with pytest.raises(InvalidArgument, match=r"\.number\.ge.*\.bytes\.ge"):
         when("k").value.ge(operand)

@@ -114,6 +114,7 @@ def test_ranges_show_what_a_dict_with_the_same_writes_would(kv, other):
                     t.incr(name)
                     stored[name] = str(int(stored.get(name, 0)) + 1)
             start, end, after = (rng.choice([None, None, *names]) for _ in range(3))
+            start, end = (end, start) if start and end and start > end else (start, end)
             limit, reverse = rng.choice([None, 0, 1, 2, 3]), rng.random() < 0.5
             within = [key for key in sorted(stored, reverse=reverse) if (start or "") <= key < (end or "z")]
             assert t.count(start=start, end=end) == len(within)
@@ -215,3 +216,24 @@ def test_the_name_of_a_range_is_no_longer_than_a_key(cluster):
 def test_a_commit_that_is_routed_by_no_key_still_knows_what_it_writes():
     call = commit([when_range(end="m").count.lt(9)], [op.put("a", "")], [])
     assert [*call.written.keys] == [b"a"]
+
+
+@pytest.mark.parametrize(
+    "bounds", [{"start": "r/3", "end": "r/1"}, {"prefix": "r/", "end": "2"}, {"prefix": "r/", "start": "s"}]
+)
+def test_bounds_that_contradict_each_other_are_refused(other, bounds):
+    for call in (
+        lambda: when_range(**bounds),
+        lambda: other.namespace("shop/").transact(lambda t: t.count(**bounds)),
+        lambda: other.fetch("POST", "/v1/txn", {"if": [{**bounds, "count": {"lt": 1}}]}),
+    ):
+        with pytest.raises(InvalidArgument, match="whole keys"):
+            call()
+
+
+def test_a_generator_is_no_function_of_a_transaction(other):
+    def body(t):
+        yield t.put("k", "")
+
+    with pytest.raises(TypeError, match="generator"):
+        other.transact(body)

@@ -119,7 +119,7 @@ def expire_beside_counts(*, by_lease: bool) -> None:
     lease = msgspec.json.decode(script.ask(N1, "POST", "/v1/leases", b'{"ttl":"60s"}').body)["lease"]
     answer_of(bank, bank.send(N2, [put(seat, "") | ({"lease": lease} if by_lease else {"ttl": "100ms"})]))
     machine, counting = script.process(N2).node.host.replicas[1].machine, {}
-    for step in range(1000):
+    for step in range(3000):
         for caller in range(min(16, step)):
             if caller not in counting or counting[caller].is_done:
                 counting[caller] = bank.send(
@@ -158,6 +158,17 @@ def test_the_retry_of_a_booking_gets_its_first_answer_after_a_split() -> None:
     again = answer_of(bank, book())
     assert (first["succeeded"], again["succeeded"], again["results"]) == (True, True, first["results"])
     assert holds(bank, count(eq=1))
+
+
+@pytest.mark.slow
+def test_a_commit_that_has_lost_its_count_in_line_fails_for_its_retry_too() -> None:
+    bank = Bank()
+    first, second = seats(bank, 0, 1)
+    ahead = bank.send(N3, [put(first, "")], [count(lt=1)])
+    book = partial(bank.send, N3, [put(second, "")], [count(lt=1)], **IDENTITY)
+    assert (answer_of(bank, book())["succeeded"], answer_of(bank, ahead)["succeeded"]) == (False, True)
+    answer_of(bank, bank.send(N1, [delete(first)]))
+    assert not answer_of(bank, book())["succeeded"], "a commit is applied after it was reported as lost"
 
 
 @pytest.mark.parametrize("shard", [0, 1], ids=["one shard", "two shards"])

@@ -84,5 +84,4 @@ def test_a_restore_waits_for_a_transaction_of_the_empty_shard(tablet, parts):
     fill = Restore(b"id", [commands.put(b"r/a", b"restored")])
     assert tablet.run(fill) == [[LOCKED]]
     decide(tablet, b"t1", commit=False)
-    tablet.run(fill)
-    assert tablet.value(b"r/a") == b"restored"
+    assert (tablet.run(fill)[0][0], tablet.machine.key_count) == (OK, 1)
