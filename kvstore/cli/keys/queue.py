@@ -230,13 +230,13 @@ def delayed(settings: Settings, name: str) -> None:
 def _show_held(settings: Settings, name: str, state: str, column: str) -> None:
     def rows() -> Iterator[dict[str, Any]]:
         for item in _items(settings, partial(QueueCalls(key_of(name)).held_page, state)):
-            row: dict[str, Any] = {"id": item.id, "deliveries": item.deliveries}
+            row: dict[str, Any] = {"id": item.id, "deliveries": item.deliveries, "error": item.error}
             seconds = row[f"{column}_s"] = getattr(item, f"{column}_s")
             if settings.form() in ("table", "raw"):
                 row[column] = None if seconds is None else f"{seconds:.0f}s"
             yield row | _value_field(item.value, settings.form())
 
-    settings.show_rows("items", rows(), ("id", "deliveries", column, "value"))
+    settings.show_rows("items", rows(), ("id", "deliveries", column, "value", "error"))
 
 
 @queue.command("cancel", is_write=True, short_help="Delete a waiting, delayed or running item.")

@@ -111,6 +111,7 @@ class TurnResult(TypedDict):
 class HeldItem(Peeked):
     age_ms: int | None
     due_in_ms: int
+    error: str
 
 
 class HeldItemPage(TypedDict):

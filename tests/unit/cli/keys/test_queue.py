@@ -52,9 +52,17 @@ def test_running_and_delayed_items_are_listed_and_cancelled(run: Run) -> None:
     answer(run, "take", "q", "--ordered", "--ttl", "1h")
     for state, item_id, time in zip(("running", "delayed"), ids, ("age_s", "due_in_s"), strict=True):
         [item] = answer(run, state, "q")["items"]
-        assert (item["id"], item.keys()) == (item_id, {"id", "deliveries", time, "value"})
+        assert (item["id"], item.keys()) == (item_id, {"id", "deliveries", time, "value", "error"})
         assert "a\\x1b" in run("queue", state, "q", "-o", "table").stdout
         assert [run("queue", "cancel", "q", str(item_id)).exit_code for _ in "12"] == [0, 3]
+
+
+def test_a_job_that_waits_for_its_retry_says_why_it_failed(run: Run) -> None:
+    answer(run, "put", "q", "job")
+    token = answer(run, "take", "q", "--ttl", "1h")["token"]
+    run("queue", "release", "q", token, "--delay", "1h", "--error", "no route")
+    assert [each["error"] for each in answer(run, "delayed", "q")["items"]] == ["no route"]
+    assert "no route" in run("queue", "delayed", "q", "-o", "table").stdout
 
 
 def test_waiting_items_are_listed_and_cancelled(run: Run) -> None:
