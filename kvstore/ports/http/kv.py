@@ -192,7 +192,10 @@ def touch(exchange: Exchange, encoded_key: str) -> None:
     "GET",
     "/v1/deletion",
     grant="read",
-    parameters=(Parameter("key", "bytes", "The key. It is required."),),
+    parameters=(
+        Parameter("key", "bytes", "The key. It is required."),
+        Parameter("before", "integer", "Find the last deletion before this revision. The key may exist."),
+    ),
     answers={200: ("The `revision` is null if the key exists, or the history has no deletion.", Deletion)},
     errors=(413, 501, 503, 504),
 )
@@ -201,7 +204,8 @@ async def deletion(exchange: Exchange) -> None:
     # The key is not in the path, because browsers remove `..` from that.
     if "key" not in exchange.query:
         raise InvalidArgument("query parameter 'key' is missing", parameter="key")
-    exchange.reply(Deletion(revision=await exchange.service.keys.deleted_at(exchange, exchange.query["key"])))
+    key, before = exchange.query["key"], api.integer_of(exchange.query, "before", 0, api.INT64_MAX)
+    exchange.reply(Deletion(revision=await exchange.service.keys.deleted_at(exchange, key, before)))
 
 
 def incr_of(exchange: Exchange, key: bytes, body: Increment | BatchIncr, where: str) -> Incr:

@@ -68,8 +68,14 @@ def deleted_at(engine: Engine, meta: Meta, key: bytes) -> int | None:
     """The revision of the key's last deletion. None if the key exists, or the history has no deletion."""
     if engine.get(b"h" + key) is not None:
         return None
+    return deleted_before(engine, meta, key, meta.revision + 1)
+
+
+def deleted_before(engine: Engine, meta: Meta, key: bytes, revision: int) -> int | None:
+    """The revision of the key's last deletion before `revision`. None if the history has none."""
     # Every deletion has a marker. An unfinished entry may already have written that of a later revision.
-    markers = engine.scan(keys.marker(key, meta.revision), keys.marker(key, meta.compacted))
+    newest = max(meta.compacted, min(revision - 1, meta.revision))
+    markers = engine.scan(keys.marker(key, newest), keys.marker(key, meta.compacted))
     return next((keys.marker_parts(marker)[1] for marker, _ in markers), None)
 
 

@@ -24,3 +24,17 @@ def test_a_key_is_required():
     node = ApiNode()
     for query in ("", "?key="):
         node.problem(node.ask("GET", f"/v1/deletion{query}"), 400, "invalid-argument")
+
+
+def test_earlier_deletions_are_found_although_the_key_exists():
+    node, deletions = ApiNode(), [None]
+    for _ in range(3):
+        created = node.ask("PUT", "/v1/kv/k", b"v").content["revision"]
+        assert deleted_at(node, f"k&before={created}") == deletions[-1]
+        node.ask("DELETE", "/v1/kv/k")
+        deletions.append(deleted_at(node))
+    node.ask("PUT", "/v1/kv/k", b"v")
+    assert [deleted_at(node, f"k&before={each}") for each in (0, *deletions[1:], 1 << 62)] == [
+        None,
+        *deletions,
+    ]
