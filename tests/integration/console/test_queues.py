@@ -1,5 +1,7 @@
 """The console's pages of queues, jobs and schedules."""
 
+from urllib.parse import quote
+
 import pytest
 from playwright.sync_api import expect
 
@@ -37,6 +39,8 @@ def test_waiting_jobs_come_in_pages_and_one_is_cancelled_only_if_it_has_not_star
     row_with(page, "job-101").get_by_role("button", name="Cancel job").click()
     press(page, "Delete job")
     shows(page, "No further waiting job follows the earlier pages.")
+    page.get_by_role("link", name="Previous page").click()
+    expect(page.locator("tbody tr")).to_have_count(100)
     counts = api("GET", "/v1/queues/paged")
     assert (counts["waiting"], counts["held"]) == (100, 1)
     api("DELETE", "/v1/queues/paged")
@@ -51,6 +55,7 @@ def test_dead_letters_are_retried_singly_or_all_and_discarded(page, api):
         press(page, verb)
         expect(row_with(page, value)).to_have_count(0)
     assert [each["value"] for each in api("GET", "/v1/queues/graves/waiting")["items"]] == ["first"]
+    assert all("id" in line["facts"] for line in api("GET", "/v1/audit?match=graves")["lines"])
     press(page, "Retry all")
     press(page, "Retry all")
     expect(page.get_by_role("dialog")).to_contain_text("Put 2 jobs back.")
@@ -84,3 +89,69 @@ def test_schedules_are_listed_and_removed(page, api):
     press(page, "Remove")
     expect(row_with(page, "odd")).to_have_count(0)
     assert [each["name"] for each in api("GET", "/v1/schedules?prefix=timed")["schedules"]] == ["yearly"]
+
+
+def cancel_button(page, value):
+    return row_with(page, value).get_by_role("button", name="Cancel job")
+
+
+def waiting_values(api, queue):
+    return [each["value"] for each in api("GET", f"/v1/queues/{queue}/waiting")["items"]]
+
+
+def test_a_refresh_moves_no_other_job_under_the_pointer(page, api):
+    api("POST", "/v1/queues/aimed/batch", {"items": [{"value": f"job-{at}"} for at in range(4)]})
+    page.goto("#/queue?name=aimed")
+    cancel_button(page, "job-1").hover()
+    api("POST", "/v1/queues/aimed/take?ttl=1h")
+    shows(page, "Running 1")
+    # When the next refresh begins, that with the new list has ended.
+    with page.expect_request("**/v1/queues/aimed"):
+        pass
+    page.mouse.down()
+    page.mouse.up()
+    expect(page.get_by_role("dialog")).to_contain_text("(job-1)?")
+    expect(row_with(page, "job-0")).to_have_count(0)
+    press(page, "Delete job")
+    expect(page.get_by_role("dialog")).to_have_count(0)
+    assert waiting_values(api, "aimed") == ["job-2", "job-3"]
+
+
+def test_the_focus_stays_with_its_job_and_ends_with_it(page, api):
+    api("POST", "/v1/queues/focused/batch", {"items": [{"value": f"job-{at}"} for at in range(3)]})
+    page.goto("#/queue?name=focused")
+    cancel_button(page, "job-1").focus()
+    api("POST", "/v1/queues/focused/take?ttl=1h")
+    expect(row_with(page, "job-0")).to_have_count(0)
+    expect(cancel_button(page, "job-1")).to_be_focused()
+    api("POST", "/v1/queues/focused/take?ttl=1h")
+    expect(row_with(page, "job-1")).to_have_count(0)
+    expect(page.locator("tbody :focus")).to_have_count(0)
+
+
+def test_a_queue_opens_on_the_job_that_waits_for_its_retry_and_says_why_it_failed(page, api):
+    api("POST", "/v1/queues/retried/items", b"job")
+    token = api("POST", "/v1/queues/retried/take")["token"]
+    api("POST", f"/v1/queues/retried/{token}/release?delay=1h&error={quote(MARKUP, safe='')}")
+    page.goto("#/queues?prefix=retried")
+    page.get_by_role("link", name="retried").click()
+    expect(page.locator("tbody tr")).to_contain_text(MARKUP)
+    expect(page.locator(".tabs a")).to_have_text(["Waiting 0", "Running 0", "Delayed 1", "Dead 0"])
+
+
+def test_a_schedule_says_when_no_program_declares_it(page, api):
+    for name in ("kept", "left"):
+        api("PUT", f"/v1/schedules/declared/{name}", {"every": "1h", "value": "v"})
+
+    def forget_one(route):
+        found = route.fetch().json()
+        found["schedules"][1]["is_declared"] = False
+        route.fulfill(json=found)
+
+    # A node takes long to conclude that, and other tests cover it.
+    page.route("**/v1/schedules?*", forget_one)
+    page.goto("#/queues?prefix=declared&schedules=1")
+    expect(row_with(page, "left")).to_contain_text("No running program declares it.")
+    expect(row_with(page, "kept")).not_to_contain_text("No running program")
+    for name in ("kept", "left"):
+        api("DELETE", f"/v1/schedules/declared/{name}")

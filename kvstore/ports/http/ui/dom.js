@@ -29,25 +29,46 @@ function nodesOf(content) {
   return shown.map((each) => (each instanceof Node ? each : document.createTextNode(each)));
 }
 
-/** Makes `parent` show `content`. It keeps the nodes that it can, so focus and selection survive a refresh.
-    Of the handlers it carries over only `onclick`, so forms do not belong in `content`. */
+/** Makes `parent` show `content`. It keeps the nodes that it can, so focus and selection survive a refresh. An
+    element with a `data-id` never turns into one with another. Of the handlers it carries over only `onclick`, so
+    forms do not belong in `content`.
+
+    While the pointer is on a cell with a button, the change waits: another row would move under the pointer. */
 export function patch(parent, ...content) {
-  const old = [...parent.childNodes];
-  const wanted = nodesOf(content);
-  wanted.forEach((node, index) => (index < old.length ? morph(old[index], node) : parent.append(node)));
-  for (const node of old.slice(wanted.length)) node.remove();
+  const show = () => {
+    parent.onpointerleave = null;
+    update(parent, nodesOf(content));
+  };
+  if (parent.querySelector("td:hover button")) parent.onpointerleave = show;
+  else show();
 }
 
+const idOf = (node) => node.dataset?.id;
+
+function update(parent, wanted) {
+  const spare = Map.groupBy(parent.childNodes, idOf);
+  const nodes = new Set(wanted.map((node) => morph(spare.get(idOf(node))?.shift(), node)));
+  for (const old of [...parent.childNodes]) if (!nodes.has(old)) old.remove();
+  // A node that is moved loses the focus, so those that are in their place stay untouched.
+  let place = parent.firstChild;
+  for (const node of nodes) {
+    if (node === place) place = place.nextSibling;
+    else parent.insertBefore(node, place);
+  }
+}
+
+/** Returns `old` made equal to `node` if that is possible, and else `node`. */
 function morph(old, node) {
-  if (old.nodeName !== node.nodeName) return old.replaceWith(node);
+  if (old?.nodeName !== node.nodeName) return node;
   if (node instanceof Text) {
     if (old.data !== node.data) old.data = node.data;
-    return;
+    return old;
   }
   // A button stays busy until its own work ends.
   if (old.ariaBusy) node.ariaBusy = old.ariaBusy;
   for (const name of old.getAttributeNames()) if (!node.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of node.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   old.onclick = node.onclick;
-  patch(old, [...node.childNodes]);
+  update(old, [...node.childNodes]);
+  return old;
 }

@@ -13,9 +13,9 @@ const { badge, brief, card, form, heading, input, list, muted, table } = parts;
 export function experiments(page) {
   if (page.query.name) return documentPage(page, "v1/experiments", "Experiment");
   const onSwitched = () => {
-    refresh();
     // The evaluation on show is out of date.
     if (trial.querySelector("table")) trial.requestSubmit();
+    return refresh();
   };
   const { listing, refresh } = documentTable(page, {
     path: "v1/experiments",
@@ -62,7 +62,7 @@ function switchButton(name, isOff, onSwitched) {
         throw error.status === 412 ? new Error("Not switched: it was changed just now. Try again.") : error;
       });
     }
-    onSwitched();
+    await onSwitched();
   };
   const ask = () => parts.confirm(verb, [`${verb} `, parts.name(name), `? ${effect}`], verb, change);
   return parts.button(verb, ask, "link");

@@ -8,7 +8,7 @@ import { count, duration, plural } from "./format.js";
 import { excerpt, left, refreshed, whyEmpty } from "./lists.js";
 import * as parts from "./parts.js";
 
-const { address, button, confirm, heading, muted, pager, table } = parts;
+const { address, button, confirm, heading, muted, table } = parts;
 const EVERY_MS = 5000;
 /** The node handles all dead letters in steps, which may take longer than a usual request. */
 const ALL_LETTERS_S = 60;
@@ -16,40 +16,81 @@ const ALL_LETTERS_S = 60;
 const lineOf = (text) => h("div", h("code.name", { dir: "ltr" }, text.replace(INVISIBLE, escapeCharacter)));
 const errorOf = (job) => (job.error ? job.error.split("\n").map(lineOf) : muted("–"));
 
-/** By the last segment of their route. `column` and `cell` are what only this state has. */
+/** By the last segment of their route. `times` are the columns that only this state has, with their cells. */
 const STATES = {
-  waiting: { tab: "Waiting", noun: "waiting job", column: "Last error", cell: errorOf },
-  running: { tab: "Running", noun: "running job", column: "#Running for", cell: (job) => duration(job.age_ms) },
-  delayed: { tab: "Delayed", noun: "delayed job", column: "#Due in", cell: (job) => left(job.due_in_ms) },
-  dead: { tab: "Dead", noun: "dead letter", column: "Last error", cell: errorOf },
+  waiting: { tab: "Waiting", noun: "waiting job", times: {} },
+  running: { tab: "Running", noun: "running job", times: { "#Running for": (job) => duration(job.age_ms) } },
+  delayed: { tab: "Delayed", noun: "delayed job", times: { "#Due in": (job) => left(job.due_in_ms) } },
+  dead: { tab: "Dead", noun: "dead letter", times: {} },
 };
 
 export function queue(page) {
   const { name = "", start } = page.query;
-  const state = Object.keys(STATES).find((each) => page.query[each]) ?? "running";
-  const { noun, column, cell } = STATES[state];
+  let state = Object.keys(STATES).find((each) => page.query[each]);
   const path = `v1/queues/${segment(name)}`;
-  const [listing, below] = [h("section.card"), h("div.stack")];
+  const [tabs, listing, below] = [h("div.tabs"), h("section.card"), h("div.stack")];
+  const showTabs = (counts) => {
+    const tab = ([each, { tab: text }]) =>
+      h(
+        "a",
+        { href: address("queue", { name, [each]: "1" }), "aria-current": each === state && "true" },
+        text,
+        each in counts && ` ${counts[each]}`,
+      );
+    patch(tabs, Object.entries(STATES).map(tab));
+  };
   const refresh = refreshed(page, EVERY_MS, async (signal) => {
+    const counts = await countsOf(path, signal);
+    state ??= Object.keys(STATES).find((each) => counts[each] !== "0") ?? "waiting";
+    showTabs(counts);
+    const { noun, times } = STATES[state];
     const found = await get(`${path}/${state}`, { cursor: start }, signal);
     const rows = found.items.map((job) => [
       `${job.id}`,
-      excerpt(field(job, "value"), `Job ${job.id}`),
+      valueOf(job),
       count(job.deliveries),
-      cell(job),
-      state === "dead" ? letterButtons(shown, job.id) : cancelButton(shown, job, state),
+      ...Object.values(times).map((cell) => cell(job)),
+      errorOf(job),
+      state === "dead" ? letterButtons(shown, job) : cancelButton(shown, job, state),
     ]);
+    const columns = ["Id", "Value", "#Deliveries", ...Object.keys(times), "Last error", "#Action"];
     const nothing = whyEmpty(page, found.next, noun, `This queue has no ${noun}s.`);
-    patch(listing, table(["Id", "Value", "#Deliveries", column, "#Action"], rows, nothing), pager(page, found.next));
+    patch(listing, table(columns, rows, nothing), pager(page, state, found.next));
     patch(below, state === "dead" && rows.length > 0 && allLetters(shown));
   });
   const shown = { name, path, refresh };
-  const tab = ([each, { tab: text }]) =>
-    h("a", { href: address("queue", { name, [each]: "1" }), "aria-current": each === state && "true" }, text);
-  return [heading(["Queue ", parts.unfolding(name)], h("div.tabs", Object.entries(STATES).map(tab))), listing, below];
+  showTabs({});
+  return [heading(["Queue ", parts.unfolding(name)], tabs), listing, below];
 }
 
-function cancelButton({ path, refresh }, { id, deliveries }, state) {
+/** The number of jobs in each state, as text. A node counts running and delayed jobs together, so the first page of
+    the running ones tells them apart, if it has them all. */
+async function countsOf(path, signal) {
+  const { waiting, held, dead } = await get(path, {}, signal);
+  const { items, next } = held ? await get(`${path}/running`, {}, signal) : { items: [] };
+  const running = count(items.length) + (next ? "+" : "");
+  const delayed = !next && { delayed: count(Math.max(0, held - items.length)) };
+  return { waiting: count(waiting), running, ...delayed, dead: count(dead) };
+}
+
+/** A cursor leads only forward, so the address keeps those of the `earlier` pages. */
+function pager(page, state, next) {
+  const { name, start, earlier = "" } = page.query;
+  const cursors = [...earlier.split(" "), start].filter(Boolean);
+  const link = (text, trail) => {
+    const query = { name, [state]: "1", start: trail.at(-1), earlier: trail.slice(0, -1).join(" ") };
+    return h("a.button", { href: address("queue", query) }, text);
+  };
+  const backward = start && [link("First page", []), link("Previous page", cursors.slice(0, -1))];
+  return (backward || next) && h("div.pager", backward, next && link("Next page", [...cursors, next]));
+}
+
+const valueOf = (job) => excerpt(field(job, "value"), `Job ${job.id}`);
+/** An id alone does not show the user that it is the right job. */
+const described = (job) => [`job ${job.id} (`, valueOf(job), ")"];
+
+function cancelButton({ path, refresh }, job, state) {
+  const { id, deliveries } = job;
   const isUnstarted = state === "waiting" && deliveries === 0;
   const cancel = async () => {
     const query = { id, if_unstarted: isUnstarted ? 1 : null };
@@ -58,16 +99,20 @@ function cancelButton({ path, refresh }, { id, deliveries }, state) {
     return !cancelled && `Job ${id} was already gone, or ${reason}.`;
   };
   const effect = isUnstarted ? "It will not run." : "A worker that runs it is not interrupted.";
-  return button("Cancel job", () => confirm("Cancel job", `Delete job ${id}? ${effect}`, "Delete job", cancel), "link");
+  const ask = () => confirm("Cancel job", ["Delete ", described(job), `? ${effect}`], "Delete job", cancel);
+  return button("Cancel job", ask, "link");
 }
 
-function letterButtons({ path, refresh }, id) {
+function letterButtons({ path, refresh }, job) {
+  const { id } = job;
   const action = (method, route) => async () => {
     const { retried, deleted } = await request(method, `${path}/${route}`, { query: { id } }).finally(refresh);
     return !(retried ?? deleted) && `Job ${id} is no longer a dead letter.`;
   };
-  const retry = () => confirm("Retry job", `Put job ${id} back into its queue?`, "Retry", action("POST", "retry"));
-  const discard = () => confirm("Discard job", `Delete job ${id} for good?`, "Discard", action("DELETE", "dead"));
+  const retry = () =>
+    confirm("Retry job", ["Put ", described(job), " back into its queue?"], "Retry", action("POST", "retry"));
+  const discard = () =>
+    confirm("Discard job", ["Delete ", described(job), " for good?"], "Discard", action("DELETE", "dead"));
   return [button("Retry", retry, "link"), " · ", button("Discard", discard, "link")];
 }
 

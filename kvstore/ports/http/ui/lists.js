@@ -7,13 +7,23 @@ import { inline, viewer } from "./value.js";
 
 const EXCERPT_BYTES_MAX = 200;
 
-/** Like `poll`. Returns a function that loads at once, and leaves the page's forms and scroll position alone. */
+/** Like `poll`. Returns a function that loads at once, and leaves the page's forms and scroll position alone.
+    A dialog awaits it, so that the rows have moved before the pointer is back on them. */
 export function refreshed(page, everyMs, load) {
   let round;
   const refresh = () => {
     round?.abort();
     round = new AbortController();
-    if (!page.signal.aborted) poll({ ...page, signal: AbortSignal.any([page.signal, round.signal]) }, everyMs, load);
+    if (page.signal.aborted) return;
+    const signal = AbortSignal.any([page.signal, round.signal]);
+    const { promise, resolve } = Promise.withResolvers();
+    const report = (error) => {
+      page.report(error);
+      resolve();
+    };
+    signal.onabort = () => resolve();
+    poll({ ...page, signal, report }, everyMs, load);
+    return promise;
   };
   refresh();
   return refresh;

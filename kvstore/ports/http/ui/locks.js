@@ -36,7 +36,7 @@ export function locks(page) {
     const next = found.next && `${field(found.items.at(-1), "key")}\0`;
     patch(
       listing,
-      table([...columns, ...(isLimited() ? [] : ["#Action"])], rows, whyEmpty(page, next, noun, none)),
+      table([...columns, ...(isLimited() ? [] : ["#Action"])], rows, whyEmpty(page, next, noun, none), [0, 2]),
       pager(page, next),
     );
   });

@@ -96,8 +96,9 @@ setInterval(() => {
   }
 }, 1000);
 
-/** A column whose title begins with "#" holds numbers. `nothing` is shown if there are no rows. */
-export function table(columns, rows, nothing) {
+/** A column whose title begins with "#" holds numbers. `nothing` is shown if there are no rows.
+    `idColumns` are the indexes of the columns whose texts tell a row from the others, also after a refresh. */
+export function table(columns, rows, nothing, idColumns = [0]) {
   if (!rows.length) return empty(nothing);
   const titles = columns.map((title) => title.replace("#", ""));
   const style = (at) => ({ class: columns[at].startsWith("#") && "number" });
@@ -105,12 +106,10 @@ export function table(columns, rows, nothing) {
     "tr",
     titles.map((title, at) => h("th", { scope: "col", ...style(at) }, title)),
   );
-  const body = rows.map((cells) =>
-    h(
-      "tr",
-      cells.map((cell, at) => h("td", { "data-title": titles[at], ...style(at) }, cell)),
-    ),
-  );
+  const body = rows.map((contents) => {
+    const cells = contents.map((cell, at) => h("td", { "data-title": titles[at], ...style(at) }, cell));
+    return h("tr", { "data-id": idColumns.map((at) => cells[at].textContent).join("\n") }, cells);
+  });
   return h("div.scroll", h(columns.length > 3 ? "table.wide" : "table", h("thead", head), h("tbody", body)));
 }
 

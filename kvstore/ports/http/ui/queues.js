@@ -11,8 +11,6 @@ import * as parts from "./parts.js";
 
 const { address, badge, brief, heading, muted, pager, prefixForm, table } = parts;
 const EVERY_MS = 5000;
-/** Workers repeat a declaration at least every 10 s, so a slot that is overdue for longer has none. */
-const OVERDUE_MS = 10_000;
 
 export function queues(page) {
   const { prefix, schedules } = page.query;
@@ -47,7 +45,7 @@ const link = (name, query, text = parts.name(fromText(name))) =>
 
 function queueRow({ name, waiting, oldest_ms: oldest, held, dead }) {
   return [
-    link(name, waiting ? { waiting: "1" } : held ? {} : { dead: "1" }),
+    link(name, {}),
     count(waiting),
     duration(waiting ? oldest : null),
     count(held),
@@ -63,7 +61,7 @@ function scheduleList(page) {
     const columns = ["Queue", "Schedule", "When", "Last slot", "Next slot", "#Action"];
     const example = command("kvctl queue schedule mail digest hello --every 1h --once");
     const nothing = whyEmpty(page, found.next, "queue with a schedule", ["No schedules. ", example, " makes one."]);
-    patch(listing, table(columns, rows, nothing), pager(page, found.next && fromText(found.next)));
+    patch(listing, table(columns, rows, nothing, [0, 1]), pager(page, found.next && fromText(found.next)));
   });
   return listing;
 }
@@ -76,16 +74,14 @@ function scheduleRow({ queue, name, every_ms: everyMs, cron, timezone, due_in_ms
   };
   const effect = "? Its jobs stay. A worker that declares it brings it back when that worker restarts.";
   const question = () => ["Remove ", parts.name(name), " of the queue ", parts.name(fromText(queue)), effect];
-  const due =
-    dueMs < -OVERDUE_MS
-      ? badge("bad", `overdue by ${duration(-dueMs)}`)
-      : muted(dueMs > 0 ? ["in ", left(dueMs)] : "now");
+  const due = muted(dueMs > 0 ? ["in ", left(dueMs)] : dueMs > -1000 ? "now" : `overdue by ${duration(-dueMs)}`);
+  const idle = !slots.is_declared && h("div", badge("bad", "puts no jobs"), " No running program declares it.");
   return [
     link(queue, { waiting: "1" }),
     parts.unfolding(name),
     cron ? [h("code", brief(cron)), " ", muted(timezone)] : `every ${exactly(everyMs)}`,
     slots.last_slot ? h("code", slots.last_slot) : muted("none yet"),
-    [h("code", slots.next_slot), " ", due],
+    [h("code", slots.next_slot), " ", due, idle],
     parts.button("Remove", () => parts.confirm("Remove schedule", question(), "Remove", remove), "link"),
   ];
 }

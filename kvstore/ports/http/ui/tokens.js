@@ -12,7 +12,7 @@ const EVERY_MS = 10_000;
 const ROWS_MAX = 50;
 export const RECORDS = "_gateway/tokens/";
 const NAMES = "_gateway/names/";
-const REVOKED = "_gateway/revoked/";
+export const REVOKED = "_gateway/revoked/";
 export const ID_CHARACTERS = 16;
 
 export function tokens(page) {
@@ -42,7 +42,7 @@ function rowOf(hash, item, { status, value: holder }, refresh) {
         await operate("put", REVOKED + hash, { value: "" });
         await operate("delete", RECORDS + hash);
         await operate("delete", NAMES + hash);
-        refresh();
+        await refresh();
       },
     );
   const link = h("a", { href: address("key", { key: RECORDS + hash }) }, id());
