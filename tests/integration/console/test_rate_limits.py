@@ -1,5 +1,7 @@
 """The console's pages of rate limits and of the gateway's tokens."""
 
+import re
+
 import pytest
 from playwright.sync_api import expect
 
@@ -38,8 +40,9 @@ def test_a_token_that_a_gateway_has_exhausted_is_rejected_by_its_secret_and_its_
     page.goto("#/tokens")
     expect(row_with(page, digest[:16])).to_contain_text("1 / hourgold")
     row_with(page, digest[:16]).get_by_role("link", name="Try").click()
-    press(page, "Try")
     expect(outcome).to_contain_text("Rejected by token")
+    expect(outcome).to_be_in_viewport()
+    expect(page.get_by_role("link", name=f"key:{digest[:16]}")).to_have_text(f"key:{digest[:16]}…")
     api("DELETE", f"/v1/kv/_gateway/tokens/{digest}")
 
 
@@ -93,8 +96,10 @@ def test_a_rejected_caller_is_tried_as_shown_and_the_verdict_names_its_policies(
     rejected, outcome = page.get_by_role("region", name="Rejected in the last"), page.get_by_role("status")
     expect(rejected).to_contain_text("A node forgets its counts when it restarts")
     rejected.get_by_text("ip:2001:db8::/64 × 1 Try").get_by_role("button", name="Try this caller").click()
-    expect(outcome).to_contain_text("Rejected by logins")
-    row_with(rejected, "reports").get_by_role("button", name="Try this caller").click()
+    expect(page.get_by_role("dialog")).to_contain_text("Rejected by logins")
+    press(page, "Close")
+    page.get_by_label("User").fill("zoé")
+    press(page, "Try")
     expect(row_with(outcome, "POST /reports")).to_contain_text("rejected")
     expect(outcome).to_contain_text("Counted by: api-minute, reports.")
     for user, endpoint, verdict in (
@@ -121,3 +126,32 @@ def test_a_path_that_needs_no_method_is_tried_as_it_is(page, api):
     expect(page.get_by_role("status")).to_contain_text("Rejected by pages")
     api("DELETE", "/v1/limits/policies/pages")
     api("DELETE", "/v1/limits/policies/drafts")
+
+
+def test_a_rejected_caller_is_tried_with_the_rate_of_the_tier(page, api):
+    api("PUT", "/v1/limits/policies/tiered", {"by": "user", "rate": "100/hour", "rates": {"tier:free": 3}})
+    for _ in range(8):
+        api("POST", "/v1/limits/check", {"user": "gus", "tier": "free"})
+    page.goto("#/policies")
+    row_with(page, "user:gus").get_by_role("button", name="Try this caller").click()
+    expect(page.get_by_role("dialog")).to_contain_text("Rejected by tiered")
+    cells = page.get_by_role("dialog").get_by_role("cell")
+    expect(cells).to_have_text(["tiered", "0", "3", re.compile(r"\d")])
+    api("DELETE", "/v1/limits/policies/tiered")
+
+
+def test_a_revoked_or_unknown_token_is_no_token(page, api):
+    digest = store_token(api, "a-revoked-secret")
+    page.goto("#/tokens")
+    row_with(page, digest[:16]).get_by_role("button", name="Revoke").click()
+    press(page, "Revoke")
+    expect(page.get_by_role("dialog")).to_have_count(0)
+    page.goto("#/policies")
+    for key, verdict in (
+        ("a-revoked-secret", "Rejected There is no such gateway token"),
+        ("never-made", "There is no such gateway token. This is the verdict for a program's own key"),
+        (digest[:16], "Rejected There is no such gateway token"),
+    ):
+        page.get_by_label("API key").fill(key)
+        press(page, "Try")
+        expect(page.get_by_role("status")).to_contain_text(verdict)

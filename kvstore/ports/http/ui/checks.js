@@ -5,8 +5,9 @@ import { escaped } from "./bytes.js";
 import { h } from "./dom.js";
 import { count, duration } from "./format.js";
 import { isLimited, scopesOf } from "./grants.js";
-import { badge, brief, form, input, list, muted, name, table, written } from "./parts.js";
-import { ID_CHARACTERS, RECORDS } from "./tokens.js";
+import { inspect } from "./lists.js";
+import { badge, brief, form, input, list, muted, name, problem, table, written } from "./parts.js";
+import { ID_CHARACTERS, RECORDS, REVOKED } from "./tokens.js";
 
 /** Each pattern costs a request. */
 const PATTERNS_MAX = 25;
@@ -33,18 +34,21 @@ export function checkForm(key = "") {
   );
   const element = form("stack", [fields, actions], check);
   // A link has brought the user here to try this key.
-  if (key) requestAnimationFrame(() => element.querySelector("button").focus());
+  if (key) {
+    requestAnimationFrame(() => {
+      const button = element.querySelector("button");
+      button.focus();
+      element.requestSubmit(button);
+    });
+  }
   return element;
 }
 
-/** Fills the form `element` with a subject, like ["user:ann", "ip:2001:db8::/64"], and tries it. */
-export function trySubject(element, subject) {
-  for (const each of element.querySelectorAll("input")) {
-    each.value = subject.find((part) => part.startsWith(`${each.name}:`))?.slice(each.name.length + 1) ?? "";
-  }
-  const button = element.querySelector("button");
-  button.focus();
-  element.requestSubmit(button);
+/** Shows what `kvctl limit peek` says of a subject, like ["user:ann", "ip:2001:db8::/64"]. A new check could not:
+    the subject lacks the tier and the address, which may have chosen the rate. */
+export async function trySubject(policy, subject) {
+  const shown = (verdict) => [h("p", list(subject)), summary(verdict, []), limitTable(verdict, "It has no limit.")];
+  inspect("This caller now", await post("peek", { policy, subject }).then(shown, problem));
 }
 
 async function check(fields, submitter) {
@@ -54,6 +58,7 @@ async function check(fields, submitter) {
   if (given.ip) given.ip = given.ip.trim().replace(/^ip:/, "").replace(/\/64$/, "");
   const mayReadTokens = !isLimited() || scopesOf("gateway").length > 0;
   const token = given.key && mayReadTokens && (await tokenOf(given.key));
+  if (token?.isRevoked) return h("p", badge("bad", "Rejected"), " There is no such gateway token: it was revoked.");
   if (token && Date.parse(token.expires_at) <= Date.now()) {
     return h("p", badge("bad", "Rejected"), " The gateway token ", name(token.id), " has expired.");
   }
@@ -61,7 +66,6 @@ async function check(fields, submitter) {
   // These come first, so that their failure cannot hide the verdict of a charge.
   const patterns = body.endpoint && !body.endpoint.startsWith("/") ? { tried: [] } : await tryPatterns(body);
   const verdict = await (submitter?.name === "charge" ? written(() => post("check", body)) : peek(body, patterns));
-  const rows = verdict.limits.map((each) => [brief(each.policy), ...numbersOf(each)]);
   const nothing = `No policy ${patterns.tried.length ? "for all endpoints " : ""}applies to this request.`;
   const routes = token && list(token.allowed_routes);
   const unread = "Your token lacks the grant gateway. If this key is a gateway token, its own limit is left out.";
@@ -70,7 +74,8 @@ async function check(fields, submitter) {
     ["user", "key", "endpoint"].map((kind) => given[kind]?.startsWith(`${kind}:`) && pastedNotice(kind, given[kind])),
     given.key && !mayReadTokens && h("p.notice.warning", unread),
     token && h("div.actions.start", muted("As the gateway token ", name(token.id), ". Its routes are not checked here:"), routes),
-    table(["Policy", "#Remaining", "#Limit", "#Resets in"], rows, nothing),
+    token === null && h("p.notice.quiet", "There is no such gateway token. This is the verdict for a program's own key."),
+    limitTable(verdict, nothing),
     patternTable(patterns),
   ];
 }
@@ -86,15 +91,15 @@ const peek = (body, { tried }) =>
 const pastedNotice = (kind, text) =>
   h("p.notice.warning", `This tried ${kind}:${text}. For the caller that is shown as ${text}, leave out "${kind}:".`);
 
-/** Finds the record of a gateway token by its secret, its hash or its id. Null if there is none. */
+/** Finds the record of a gateway token by its secret, its hash or its id. Null if there never was one. */
 async function tokenOf(key) {
   // Browsers offer SHA-256 only over TLS, so the node hashes the key.
   const hash = (await post("peek", { key })).key.replace("sha256:", "");
-  let item = await operate("get", RECORDS + hash);
-  if (!item && key.length === ID_CHARACTERS && /^[\da-f]+$/.test(key)) {
-    [item] = (await get("v1/kv", { prefix: RECORDS + key, limit: 1 })).items;
-  }
-  if (!item) return null;
+  const isId = key.length === ID_CHARACTERS && /^[\da-f]+$/.test(key);
+  const find = async (folder) =>
+    (await operate("get", folder + hash)) ?? (isId && (await get("v1/kv", { prefix: folder + key, limit: 1 })).items[0]);
+  const item = await find(RECORDS);
+  if (!item) return (await find(REVOKED)) ? { isRevoked: true } : null;
   try {
     const record = parse(item.value);
     return { ...record, id: record.api_key.slice(7, 7 + ID_CHARACTERS) };
@@ -151,6 +156,11 @@ function summary(verdict, tried) {
 }
 
 const numbersOf = (limit) => [count(limit.remaining), count(limit.limit), duration(limit.reset_ms)];
+
+function limitTable({ limits }, nothing) {
+  const rows = limits.map((each) => [brief(each.policy), ...numbersOf(each)]);
+  return table(["Policy", "#Remaining", "#Limit", "#Resets in"], rows, nothing);
+}
 
 function patternTable({ tried, untried }) {
   // Only the verdict of a shadow policy has `allowed`.

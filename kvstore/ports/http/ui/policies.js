@@ -32,13 +32,14 @@ export function policies(page) {
     ],
     none: ["No policies. ", command("kvctl limit apply limits.yaml"), " stores those of a file."],
   });
-  const form = checkForm(page.query.key);
-  return [heading("Rate limits"), listing, rejections(page, form), card("Try a check", form)];
+  const trial = card("Try a check", checkForm(page.query.key));
+  // The form comes first for a link that tries a key, or the lists would push its verdict off the screen.
+  return [heading("Rate limits"), page.query.key && trial, listing, rejections(page), !page.query.key && trial];
 }
 
 const burstOf = ({ burst, rate }) => (burst ?? rate) > 0 && [", burst ", brief(burst ?? rate)];
 
-function rejections(page, form) {
+function rejections(page) {
   const content = h("div.stack");
   // The error above the page is that of the policies, which need a majority. These counts do not.
   const report = (error) => error && patch(content, empty(`The counts cannot be read: ${error.message}.`));
@@ -47,7 +48,7 @@ function rejections(page, form) {
     poll({ ...page, report }, EVERY_MS, async (signal) => {
       const { rejections: rows, missing } = await get("v1/activity", {}, signal);
       const help = "A shadow policy counts what it would reject. Rejections that a client repeats itself are left out.";
-      const cells = rows.map((row) => rejectionRow(row, form));
+      const cells = rows.map(rejectionRow);
       patch(
         content,
         unanswered(missing),
@@ -60,18 +61,24 @@ function rejections(page, form) {
   return card("Rejected in the last 5 to 6 minutes", content);
 }
 
-function rejectionRow({ policy, count: total, subjects }, form) {
+function rejectionRow({ policy, count: total, subjects }) {
   const part = (text) => {
     // A gateway token's id is the beginning of its hash.
     const hash = text.match(/^(?:key:)?(sha256:[\da-f]{64})$/)?.[1];
     if (!hash) return unfolding(fromText(text));
-    return h("a", { href: address("policies", { key: hash }) }, name(`key:${hash.slice(7, 7 + ID_CHARACTERS)}…`));
+    return h("a", { href: address("policies", { key: hash }) }, name(`key:${hash.slice(7, 7 + ID_CHARACTERS)}`), "…");
   };
-  // The form cannot repeat a limit that was given in a check.
+  // A limit that was given in a check has no policy to ask.
   const retry = (subject) =>
-    policy !== null && [" ", button("Try this caller", () => trySubject(form, subject), "link")];
+    policy !== null && [" ", button("Try this caller", () => trySubject(policy, subject), "link")];
   const line = ({ subject, count: times }) =>
-    h("div", subject.map((text) => [part(text), " "]), muted(`× ${count(times)}`), retry(subject));
+    h(
+      "div",
+      { "data-id": subject.join("\n") },
+      subject.map((text) => [part(text), " "]),
+      muted(`× ${count(times)}`),
+      retry(subject),
+    );
   const others = subjects.reduce((left, each) => left - each.count, total);
   return [
     policy === null ? muted("gateway tokens, and limits given in checks") : unfolding(fromText(policy)),
