@@ -127,3 +127,21 @@ def test_a_stream_has_all_fields_and_no_empty_page(page, database):
     expect(page.get_by_role("link", name="Next page")).to_have_count(0)
     press(page, "Show all")
     expect(page.get_by_role("dialog").locator("li")).to_have_text([f"field{n} {n}" for n in range(30)])
+
+
+def test_a_search_finds_a_path_that_includes_the_prefix(page, api):
+    api("PUT", "/v1/kv/pathed/session", b"1")
+    page.goto("#/keys?prefix=pathed/&find=pathed/sess")
+    expect(page.locator("tbody a")).to_have_text(["session"])
+
+
+def test_the_names_of_a_lease_and_a_cache_are_trimmed(page):
+    page.goto("#/leases")
+    page.get_by_label("Lease", exact=True).fill(" worker-1 ")
+    press(page, "Show")
+    shows(page, "workers/1")
+    page.goto("#/caches")
+    page.get_by_label("Cache", exact=True).fill(" html ")
+    page.get_by_label("Key", exact=True).fill("home")
+    press(page, "Look up")
+    shows(page, "<h1>Home</h1>")

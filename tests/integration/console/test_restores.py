@@ -126,11 +126,47 @@ def test_an_expired_version_says_what_to_type_and_comes_back_for_ever(page, api)
     assert (item["value"], item["ttl_ms"]) == (b"good", None)
 
 
-def test_the_list_of_versions_says_where_it_ends(page, api):
-    api("POST", "/v1/batch", {"ops": [{"op": "put", "key": "often", "value": ""}] * 52})
+def test_the_list_of_versions_reaches_the_first_and_says_so(page, api):
+    api("POST", "/v1/batch", {"ops": [{"op": "put", "key": "often", "value": ""}] * 61})
     page.goto("#/key?key=often")
-    for count in range(1, 50, 5):
+    for count in (1, 6, 12, 24, 48):
         expect(page.locator(".versions li")).to_have_count(count)
         press(page, "Earlier versions")
-    shows(page, "only the newest 50 versions")
-    expect(page.locator(".versions li")).to_have_count(50)
+    shows(page, "The history has no earlier version.")
+    expect(page.locator(".versions li")).to_have_count(61)
+
+
+def test_a_value_from_before_two_deletions_comes_back(page, api):
+    for value in (b"first", b"second"):
+        put(api, b"thrice", value)
+        api("DELETE", "/v1/kv/thrice")
+    put(api, b"thrice", b"third")
+    page.goto("#/key?key=thrice")
+    press(page, "Earlier versions")
+    expect(page.locator(".versions li")).to_have_count(3)
+    page.get_by_role("button", name="Version 1").last.click()
+    press(page, "Restore this version")
+    save(page)
+    assert stored(api, b"thrice")["value"] == b"first"
+
+
+def test_a_restore_calls_no_replaced_version_current(page, api):
+    for value in (b"good", b"oops"):
+        put(api, b"overtaken", value)
+    restore_the_first_version(page, "overtaken")
+    put(api, b"overtaken", b"theirs")
+    press(page, "Save")
+    expect(page.get_by_role("dialog")).to_contain_text("This is the current value, version 3.")
+    expect(page.get_by_role("dialog")).not_to_contain_text("oops")
+    expect(page.get_by_role("textbox", name="Value")).to_have_value("good")
+
+
+@pytest.mark.parametrize("key", ["beside/config", "beside/folder/"])
+def test_a_deleted_key_is_found_beside_others_that_begin_with_its_name(page, api, key):
+    for each in (key, f"{key}.local"):
+        put(api, each.encode(), b"needed")
+    api("DELETE", f"/v1/kv/{key}")
+    page.goto(f"#/keys?prefix={key}")
+    shows(page, ".local")
+    page.get_by_role("link", name="Look for a deleted key of this name").click()
+    shows(page, "This key was deleted")

@@ -38,7 +38,7 @@ async function cells(cache, name, signal) {
 
 async function lookUp({ cache, key }) {
   const body = { ops: [{ op: "get", key_b64: btoa(unescaped(key)) }] };
-  const { results } = await request("POST", `v1/caches/${segment(fromText(cache))}`, { body }).catch((error) => {
+  const { results } = await request("POST", `v1/caches/${segment(fromText(cache.trim()))}`, { body }).catch((error) => {
     throw error.status === 404 ? new Error("There is no such cache.") : error;
   });
   const [result] = results;

@@ -10,9 +10,14 @@ import { DONE, closer, dialog, facts, form, input, written } from "./parts.js";
 import { viewer } from "./value.js";
 
 const UNITS_MS = { day: 86_400_000, hour: 3_600_000, minute: 60_000, second: 1000, millisecond: 1 };
+/** The beginning of an INI or TOML file. */
+const SECTION = /^\s*\[+(?!(true|false|null)\b)[a-z_]/i;
 
-/** Null if a text area would not keep the bytes: it turns carriage returns into line feeds. */
-const editableText = (bytes) => (/[\r\0]/.test(bytes) ? null : toText(bytes));
+/** A text area turns every line ending into a line feed, so it keeps only bytes whose lines all end alike. */
+function editableText(bytes) {
+  const isKept = !bytes.includes("\r") || !/\r(?!\n)|(?<!\r)\n/.test(bytes);
+  return isKept && !bytes.includes("\0") ? toText(bytes.replaceAll("\r\n", "\n")) : null;
+}
 
 /** Edits `item`, which `readKey` gave, or creates a key if it is null. Calls `onSaved(key)`.
     With an `earlier` version of the key, the draft begins with the value, content type, expiry and lease of that. */
@@ -23,7 +28,9 @@ export function edit(key, item, onSaved, earlier = null) {
   let accepted = null;
   // After a lost race, the item that the user was shown. Only the button "replace" uses it.
   let rival = null;
+  const top = h("div.stack", earlier && item && replaced(item));
   const onRenamed = () => {
+    if (!earlier) value.follow("");
     metadata.follow(null);
     element.querySelector(".outcome").replaceChildren();
   };
@@ -41,8 +48,10 @@ export function edit(key, item, onSaved, earlier = null) {
     rival = current;
     // A deleted key is created again as it was last seen.
     if (current || !item) metadata.follow(current);
+    if (earlier) top.replaceChildren(...(current ? replaced(current) : []));
+    else if (current || !item) value.follow(field(current ?? {}, "value"));
     const hasExpired = metadata.askIfExpired();
-    return refusal(reasonOf(current, hasExpired), current, value.read());
+    return refusal(reasonOf(current, hasExpired), current, value.isChanged() ? value.read() : first);
   };
 
   const save = async (fields, submitter) => {
@@ -68,7 +77,7 @@ export function edit(key, item, onSaved, earlier = null) {
 
   const content = [
     input("Key", { name: "key", value: escaped(key), required: true, readonly: Boolean(item), oninput: onRenamed }),
-    earlier && item && replaced(item),
+    earlier && item && top,
     value.element,
     metadata.element,
     h("div.actions", closer("Cancel"), h("button.primary", "Save")),
@@ -91,7 +100,8 @@ function replaced(item) {
 /** What is wrong with a value that is meant as JSON, to judge by its content type, its start or the `first` draft. */
 function jsonFlaw(bytes, contentType, first) {
   const wasJson = beginsLikeJson(first) && !jsonError(toText(first) ?? "");
-  const isMeant = wasJson || (contentType ? /[/+]json\s*(;|$)/i.test(contentType) : beginsLikeJson(bytes));
+  const looksLikeJson = beginsLikeJson(bytes) && !SECTION.test(bytes);
+  const isMeant = wasJson || (contentType ? /[/+]json\s*(;|$)/i.test(contentType) : looksLikeJson);
   return isMeant && (toText(bytes) === null ? "It is not UTF-8" : jsonError(toText(bytes)));
 }
 
@@ -116,28 +126,38 @@ function inLargestUnit(ms) {
   return plural(ms / unitMs, unit);
 }
 
-function valueInput(bytes) {
+function valueInput(first) {
   const label = input("Value", { rows: 10 }, "textarea");
-  const area = label.lastChild;
-  let isHex = editableText(bytes) === null;
-  area.value = isHex ? toHex(bytes) : editableText(bytes);
-  const read = () => (isHex ? fromHex(area.value) : fromText(area.value));
-  const isChanged = () => area.value !== (isHex ? toHex(bytes) : editableText(bytes));
-  const onchange = ({ target }) => {
+  const [area, hex] = [label.lastChild, h("input", { type: "checkbox" })];
+  const note = h("p.muted", "Only hex keeps this value exact: it is not UTF-8, or has NUL bytes or mixed line endings.");
+  // `filled` is what the console has put into the field.
+  let filled, isHex, lineEnd;
+  const write = (bytes, asHex) => {
+    area.value = asHex ? toHex(bytes) : editableText(bytes);
+    hex.checked = isHex = asHex;
+    lineEnd = bytes.includes("\r") ? "\r\n" : "\n";
+  };
+  const fill = (bytes) => {
+    filled = bytes;
+    note.hidden = editableText(bytes) !== null;
+    write(bytes, !note.hidden);
+  };
+  const read = () => (isHex ? fromHex(area.value) : fromText(area.value.replaceAll("\n", lineEnd)));
+  const isChanged = () => (isHex ? area.value !== toHex(filled) : read() !== filled);
+  hex.onchange = () => {
     try {
-      const converted = isHex ? editableText(read()) : toHex(read());
-      if (converted === null) throw new Error("These bytes cannot be edited as text.");
-      [area.value, isHex] = [converted, !isHex];
+      if (isHex && editableText(read()) === null) throw new Error("These bytes cannot be edited as text.");
+      write(read(), !isHex);
     } catch (error) {
-      target.checked = isHex;
-      target.setCustomValidity(error.message);
-      target.reportValidity();
-      area.oninput = target.onblur = () => target.setCustomValidity("");
+      hex.checked = isHex;
+      hex.setCustomValidity(error.message);
+      hex.reportValidity();
+      area.oninput = hex.onblur = () => hex.setCustomValidity("");
     }
   };
-  const toggle = h("label.check", h("input", { type: "checkbox", checked: isHex, onchange }), "Edit as hex");
-  const note = isHex && h("p.muted", "Only hex keeps this value exact: it is not UTF-8, or has CR or NUL bytes.");
-  return { element: h("div.value-input", label, toggle, note), read, isChanged };
+  fill(first);
+  const element = h("div.value-input", label, h("label.check", hex, "Edit as hex"), note);
+  return { element, read, isChanged, follow: (bytes) => isChanged() || fill(bytes) };
 }
 
 /** Says why nothing was saved, shows the `current` item if there is one, and offers to replace that. */

@@ -15,16 +15,18 @@ import { baseOf, commandOf, folderOf, ownName } from "./spaces.js";
 import { viewer } from "./value.js";
 
 const { button, card, muted } = parts;
-const VERSIONS_AT_ONCE = 5;
-const VERSIONS_MAX = 50;
+/** Each press of "Earlier versions" doubles the list, within these bounds. */
+const [VERSIONS_AT_ONCE_MIN, VERSIONS_AT_ONCE_MAX] = [5, 50];
+/** Changes of the key make the list no longer than this. Only the user does. */
+const VERSIONS_FOLLOWED_MAX = 50;
 
 export function key(page) {
   const { key = "" } = page.query;
   const [actions, notice, state, details, history] = [h("div.actions"), h("div"), h("div.corner"), h("div"), h("div")];
   const [value, side] = [viewer(), h("div.stack", card("Details", details), card("Versions", history))];
   // `versions` runs from the newest backwards. That is `item`, unless the key is deleted and `item` is null.
-  // `chosen` is the earlier one on show, if any.
-  let [item, versions, chosen, isCompacted, readAt] = [null, [], null, false, 0];
+  // `chosen` is the earlier one on show, if any. `isWhole` says that the history has no more.
+  let [item, versions, chosen, isWhole, readAt] = [null, [], null, false, 0];
   const shown = () => chosen ?? versions[0];
 
   const draw = () => {
@@ -52,9 +54,11 @@ export function key(page) {
     else if (earlier) patch(notice, h("p.notice.warning", h("strong", gone), which));
     const revisions = shown() && { Revision: shown().revision, "Created at revision": shown().create_revision };
     patch(details, shown() && parts.facts({ ...revisions, ...metadataFacts(shown()) }));
-    const row = (each) =>
+    const row = (each, at) =>
       h(
         "li",
+        { "data-id": each.revision },
+        at > 0 && versions[at - 1].version === 1 && muted("Before it was deleted:"),
         h(
           "button",
           { type: "button", "aria-pressed": `${each.revision === shown().revision}`, onclick: choose(each) },
@@ -62,32 +66,27 @@ export function key(page) {
           muted(`revision ${each.revision} · ${size(each.size)}`),
         ),
       );
-    const end =
-      (isCompacted && "Earlier versions are no longer kept.") ||
-      (versions.length >= VERSIONS_MAX && `The console shows only the newest ${VERSIONS_MAX} versions.`);
-    patch(
-      history,
-      h("ol.versions", versions.map(row)),
-      versions.at(-1)?.version > 1 && (end ? h("p.muted", end) : button("Earlier versions", more)),
-    );
+    const end = isWhole ? h("p.muted", "The history has no earlier version.") : button("Earlier versions", more);
+    patch(history, h("ol.versions", versions.map(row)), end);
     side.hidden = !shown();
   };
 
   const load = async (signal) => {
     const askedAt = performance.now();
     const current = await read(key, undefined, signal);
-    const { version: newest, whyNone } = current ? { version: current } : await beforeDeletion(key, signal);
+    const newest = current ?? (await beforeDeletion(key, undefined, signal));
     if (askedAt < readAt) return;
     readAt = askedAt;
-    const older = versions.filter(
-      (each) => each.create_revision === newest?.create_revision && each.version < newest.version,
-    );
-    const isGapless = older[0]?.version === newest?.version - 1;
-    [item, versions] = [current, newest ? [newest, ...(isGapless ? older : [])].slice(0, VERSIONS_MAX) : []];
-    isCompacted &&= isGapless;
-    // The key was created again, so the chosen version is not one of its own.
-    if (chosen?.create_revision !== newest?.create_revision) chosen = null;
-    if (!newest) patch(notice, parts.empty(`This key does not exist, and ${whyNone}.`));
+    const [known, oldest] = [versions[0], versions.at(-1)];
+    const isSameKey = newest && newest.create_revision === known?.create_revision;
+    const isGapless = isSameKey && newest.version - known.version <= 1;
+    const older = isGapless ? versions.filter((each) => each.revision < newest.revision) : [];
+    item = current;
+    versions = newest ? [newest, ...older].slice(0, Math.max(VERSIONS_FOLLOWED_MAX, versions.length)) : [];
+    isWhole &&= versions.at(-1)?.revision === oldest?.revision;
+    // The key was created again, and the user must see that.
+    if (!isSameKey) chosen = null;
+    if (!newest) patch(notice, parts.empty("This key does not exist, and the history has no earlier version of it."));
     draw();
   };
   // A draft can outlive this page.
@@ -97,20 +96,18 @@ export function key(page) {
     else load(page.signal).catch(page.report);
   };
 
-  // A key as of the revision before its last change is its previous version.
   const more = async () => {
+    const wanted = Math.min(Math.max(VERSIONS_AT_ONCE_MIN, versions.length), VERSIONS_AT_ONCE_MAX);
     try {
-      const wanted = Math.min(VERSIONS_AT_ONCE, VERSIONS_MAX - versions.length);
-      for (let left = wanted; left > 0 && versions.at(-1)?.version > 1; left--) {
+      for (let left = wanted; left > 0 && !isWhole; left--) {
         const oldest = versions.at(-1);
-        const found = await read(key, BigInt(oldest.revision) - 1n, page.signal);
-        if (versions.at(-1) !== oldest) break;
+        const found = await (oldest.version > 1 ? before : beforeDeletion)(key, oldest.revision, page.signal);
+        if (versions.at(-1)?.revision !== oldest.revision) break;
         if (found) versions.push(found);
-        else isCompacted = true;
+        else isWhole = true;
       }
     } catch (error) {
-      if (error.code === "compacted") isCompacted = true;
-      else page.report(error);
+      page.report(error);
     }
     draw();
   };
@@ -123,17 +120,18 @@ export function key(page) {
   ];
 }
 
-/** The last `version` of a deleted key, or why there is none. */
-async function beforeDeletion(key, signal) {
-  const whyNone = "the history has no earlier version of it";
-  try {
-    const { revision } = await get("v1/deletion", { key }, signal);
-    return { version: revision && (await read(key, BigInt(revision) - 1n, signal)), whyNone };
-  } catch (error) {
-    if (error.code === "compacted") return { whyNone };
-    throw error;
-  }
+/** The version that the key's last deletion removed, or the last deletion before `revision`. Null if there is none. */
+async function beforeDeletion(key, revision, signal) {
+  const deletion = await get("v1/deletion", { key, before: revision }, signal);
+  return deletion.revision && before(key, deletion.revision, signal);
 }
+
+/** The version that the change at `revision` replaced. Null if it is no longer kept. */
+const before = (key, revision, signal) =>
+  read(key, BigInt(revision) - 1n, signal).catch((error) => {
+    if (error.code !== "compacted") throw error;
+    return null;
+  });
 
 async function read(key, revision, signal) {
   const item = await readKey(key, revision, signal);

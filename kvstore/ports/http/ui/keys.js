@@ -24,8 +24,10 @@ export function keys(page) {
   // A user who may not read all of the prefix gets those parts of it that the grants cover.
   const own = may("read", prefix) ? [] : ownPrefixes("read", baseOf(prefix)).filter((each) => each.startsWith(prefix));
   const listing = h("div");
-  const list = h("section.card", { "aria-label": "Keys" }, trail(prefix, flat), listing);
   const isBrowsing = !find && !own.length;
+  const deleted = h("p", h("a", { href: address("key", { key: prefix }) }, "Look for a deleted key of this name"));
+  const content = [trail(prefix, flat), listing, isBrowsing && ownName(prefix) && deleted];
+  const list = h("section.card", { "aria-label": "Keys" }, content);
   if (find) search(page, own.length ? own : [prefix], listing);
   else if (own.length) patch(listing, ownTable(page, own));
   const isFolder = isBrowsing && prefix.endsWith("/") && mayChange(prefix);
@@ -93,16 +95,17 @@ function browse(page, listing) {
 function whyEmpty(prefix, start) {
   if (start) return "There are no more keys.";
   if (!ownName(prefix)) return "There are no keys yet.";
-  const link = h("a", { href: address("key", { key: prefix }) }, "Look for a deleted key of this name");
-  return ["No key begins with ", name(ownName(prefix)), ". ", !prefix.endsWith("/") && link];
+  return ["No key begins with ", name(ownName(prefix)), "."];
 }
 
 /** A search is too expensive to repeat after each change, so it runs once. */
 function search(page, prefixes, listing) {
   const { prefix = "", start = "", find } = page.query;
   const previews = new Map();
+  // The folder's own name would match every key, unless the text is a path.
+  const skipped = (find.includes("/") ? baseOf(prefix) : folderOf(prefix)).length;
   once(page, async (signal) => {
-    for await (const part of searched(prefixes, folderOf(prefix).length, find, start, signal)) {
+    for await (const part of searched(prefixes, skipped, find, start, signal)) {
       if (part.isWhole) await readPreviews(previews, part.rows, signal);
       const table = part.rows.length > 0 && keyTable(page, part.rows, previews);
       patch(listing, parts.searchResult(page, table, { ...part, isFull: part.rows.length === ROWS_MAX }));

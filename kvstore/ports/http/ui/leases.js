@@ -39,7 +39,8 @@ export function leases(page) {
     parts.input("Lease", { name: "id", required: true, placeholder: "Press / to type an id" }),
     h("button", "Show"),
   ];
-  return [heading("Leases"), parts.form("bar", search, ({ id }) => parts.go("lease", { id: fromText(id) })), listing];
+  const form = parts.form("bar", search, ({ id }) => parts.go("lease", { id: fromText(id.trim()) }));
+  return [heading("Leases"), form, listing];
 }
 
 export function lease(page) {
