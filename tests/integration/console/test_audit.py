@@ -26,7 +26,7 @@ def test_a_list_that_is_cut_says_so_and_leads_to_the_rest(page, api):
 def test_lines_are_found_by_node_by_anonymous_and_by_a_key_below_a_deleted_prefix(page, cluster):
     Api(cluster.url("n3"))("DELETE", "/v1/kv?confirm=*&prefix=wiped%0A/")
     page.goto("#/audit")
-    for text in ("n3", "anonymous", r"wiped\n/42"):
+    for text in ("n3", "anonymous", r"wiped\n/", r"wiped\n/42"):
         search(page, "absent-text")
         shows(page, "No line contains absent-text.")
         search(page, text)

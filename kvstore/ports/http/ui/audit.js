@@ -1,6 +1,6 @@
 // The page "Audit": who has administered the cluster or deleted in bulk, the newest first.
 
-import { get } from "./api.js";
+import { get, stringify } from "./api.js";
 import { escaped, unescaped } from "./bytes.js";
 import { command } from "./commands.js";
 import { h, patch } from "./dom.js";
@@ -26,13 +26,15 @@ export function audit(page) {
       match && get("v1/audit", { key: match, limit }, signal),
     ]);
     const nothing = match ? ["No line contains ", name(match), "."] : "Nothing was logged since the nodes started.";
-    const hasRanges = ranges.lines?.length > 0;
+    const shown = new Set(found.lines.map(stringify));
+    const others = (ranges.lines ?? []).filter((line) => !shown.has(stringify(line)));
+    const hasRanges = others.length > 0;
     patch(
       content,
       unanswered([...new Set([...found.missing, ...(ranges.missing ?? [])])]),
       h("p.muted", reach(found.uptime_s)),
       h("div", (found.lines.length > 0 || !hasRanges) && h("section.card", listOf(found, nothing))),
-      h("div", hasRanges && card("Deleted ranges in which a key of this name lies", listOf(ranges))),
+      h("div", hasRanges && card("Deleted ranges in which a key of this name lies", listOf({ ...ranges, lines: others }))),
     );
   });
   const attributes = { name: "match", value: escaped(match), placeholder: "A user, node, action or key" };
