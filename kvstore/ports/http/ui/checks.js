@@ -44,7 +44,7 @@ export function checkForm(key = "") {
   return element;
 }
 
-/** Shows what `kvctl limit peek` says of a subject, like ["user:ann", "ip:2001:db8::/64"]. A new check could not:
+/** Shows the stored counter of a subject, like ["user:ann", "ip:2001:db8::/64"]. A new check could not:
     the subject lacks the tier and the address, which may have chosen the rate. */
 export async function trySubject(policy, subject) {
   const shown = (verdict) => [h("p", list(subject)), summary(verdict, []), limitTable(verdict, "It has no limit.")];
