@@ -126,6 +126,7 @@ ports.redis.engine.commands.vacuum: WORK_MAX
 ports.redis.service.vacuuming: NAMES_MAX SENT_NAMES_MAX TICK_WORK_MAX
 ports.redis.service.sweeps: SLICE_KEYS_MAX SLICE_BYTES_MAX SKIPPED_MAX HALVINGS_MAX
 node.repair.lineage: UNKNOWN_MAX
+node.replication.downtime: FORMER_PAIRS_MAX
 node.replication.host: FILL_S_MAX
 node.replication.limits: DEFER_ENTRIES_MAX DEFER_BYTES_MAX COPYING_COMMANDS_MAX
 node.replication.log_writer: INLINE_BYTES_MAX

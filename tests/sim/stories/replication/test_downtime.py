@@ -87,6 +87,54 @@ def test_wall_clocks_that_always_differ_count_the_same_downtime() -> None:
     _assert_counted(script, 100)
 
 
+@pytest.mark.parametrize("offsets_s", [[-DAY_S], [-DAY_S, -3 * DAY_S, -2 * DAY_S], [-20.0]])
+def test_putting_right_a_date_that_was_right_before_ends_nothing_early(offsets_s: list[float]) -> None:
+    script = _started(nodes=1, replication=1)
+    script.run(25.0)
+    for offset_s in offsets_s:
+        _stop(script, 1)
+        _set_wall(script, N1, offset_s)
+        script.start()
+        script.run(2.0)
+    _stop(script, 100)
+    _set_wall(script, N1, 0.0)
+    script.start()
+    assert 125 <= _counted_s(script) <= script.world.now
+
+
+def test_downtime_counts_after_a_date_that_was_ahead_and_one_that_was_behind() -> None:
+    script = _started(nodes=1, replication=1)
+    for offset_s in (365 * DAY_S, 0.0, -DAY_S):
+        _set_wall(script, N1, offset_s)
+        script.run(2.0)
+    _stop(script, 100)
+    _set_wall(script, N1, 0.0)
+    script.start()
+    _assert_counted(script, 100)
+
+
+@pytest.mark.parametrize("is_voting", [True, False])
+def test_a_replica_that_runs_throughout_knows_that_the_dates_were_put_right(is_voting: bool) -> None:
+    script = _started()
+    script.run(1.0)
+    script.cut_power(N1, N2)
+    for name in NODES:
+        _set_wall(script, name, DAY_S)
+    script.run(60.0)
+    script.sift(lambda source, _, message: is_voting or source != N3)
+    script.restart(*((N1,) if is_voting else (N1, N2)))
+    script.run_until(lambda: bool(script.leader()), 15, "a leader")
+    assert 59 <= _counted_s(script) <= script.world.now
+
+
+def test_a_leap_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    script = _started(nodes=1, replication=1)
+    _stop(script, 1)
+    _set_wall(script, N1, 2 * DAY_S)
+    script.start()
+    assert "shard=0 clock leaps ahead by 2 days" in caplog.text
+
+
 @pytest.mark.slow
 def test_a_failover_trusts_no_wall_clock() -> None:
     script = _started()
