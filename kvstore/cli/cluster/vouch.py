@@ -1,11 +1,12 @@
 """`kvctl node vouch`: the operator's word that a data directory may take part in Raft as it is."""
 
 import time
+from collections.abc import Callable
 from typing import Final
 
 import click
 
-from kvstore.cli import output
+from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
@@ -14,9 +15,12 @@ from kvstore.files import Locked, OsFiles, explained, join
 
 ANSWER_S: Final = 5.0
 """A running node that waits takes the operator's word within this time."""
+ELECTION_S: Final = 10.0
+"""If the word was all that they needed, the node's shards have leaders within this time."""
 POLL_S: Final = 0.1
 STOPPED: Final = "may start"
 IGNORED: Final = "did not wait"
+LEADERLESS: Final = "votes, but has no leader"
 
 
 @click.command(cls=Command, short_help="Let a node vote that waits, or was refused as a copy.")
@@ -29,7 +33,7 @@ def vouch(settings: Settings, directory: str, is_sure: bool) -> None:
 
     Run this on the node's machine. A node that waits votes at once. A stopped one may start although it is an
     older copy; if it then waits, run this again. No other node is contacted or removed. The word counts once,
-    and for all cores of the machine.
+    and for all cores of the machine. The exit code is 7 if a shard of the node has no leader 10 s later.
 
     \b
     Examples:
@@ -49,6 +53,12 @@ def vouch(settings: Settings, directory: str, is_sure: bool) -> None:
     if not is_sure:
         output.say(
             "nothing is changed yet: add --yes. If this is an older copy, acknowledged writes can be lost"
+        )
+    elif LEADERLESS in states.values():
+        raise Failure(
+            "the node votes, but some of its shards still have no leader",
+            exit_codes.CHECK_FAILED,
+            "run `kvctl doctor`: if it says that another node waits, vouch on that node's machine",
         )
     elif STOPPED in states.values():
         settings.tell("start the node. If it then waits for one that you cannot start, run this again")
@@ -79,15 +89,20 @@ def _vouch(files: OsFiles, paths: list[str]) -> dict[str, str]:
 
     running = [path for path in paths if _is_running(files, path)]
     words = {path: vouched.give(files, path) for path in paths}
-    until = time.monotonic() + ANSWER_S
-    while any(vouched.find(files, path) for path in running) and time.monotonic() < until:
-        time.sleep(POLL_S)
+    _wait_while(lambda: any(vouched.find(files, path) for path in running), ANSWER_S)
     states = dict.fromkeys(paths, STOPPED) | dict.fromkeys(running, "votes")
     for path in running:
         if vouched.find(files, path):
             vouched.take_back(files, path, words[path])
             states[path] = IGNORED
-    return states
+    _wait_while(lambda: any(vouched.is_leaderless(files, path) for path in running), ELECTION_S)
+    return states | {path: LEADERLESS for path in running if vouched.is_leaderless(files, path)}
+
+
+def _wait_while(holds: Callable[[], bool], limit_s: float) -> None:
+    until = time.monotonic() + limit_s
+    while holds() and time.monotonic() < until:
+        time.sleep(POLL_S)
 
 
 def _is_running(files: OsFiles, path: str) -> bool:

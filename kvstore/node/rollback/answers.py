@@ -84,6 +84,10 @@ class Answers:
         ends = self._ends_for(shard, core).items()
         return [node for node, end in ends if _end_of(end) >= core.floor and not end.is_waiting]
 
+    def waiting(self, shard: ShardId, core: Core) -> set[NodeId]:
+        """The nodes of the voters that were waiting themselves when they last answered."""
+        return {node for node, end in self._ends_for(shard, core).items() if end.is_waiting}
+
     def _ends_for(self, shard: ShardId, core: Core) -> dict[NodeId, LogEnd]:
         """Leaves out the voters that do not know this replica, such as those from before a recovery."""
         ends = {node: self._ends.get(node, {}).get(shard) for node in self._holders.get(shard, ())}

@@ -8,6 +8,9 @@ while that process runs. If a node finds a word at its start, it still asks its 
 the word's lineage knows that it was used before, and so recognises the copy.
 
 The file is empty, so that it fits on a full disk, and the node needs no permission to read it.
+
+A word may not be enough, because another node waits too. So from taking a word until its shards have leaders,
+the node keeps the empty file `vouched-leaderless`, for kvctl to see.
 """
 
 import re
@@ -18,6 +21,7 @@ from kvstore.files import Files, join
 from kvstore.node.boot import refusal
 
 _NAME: Final = re.compile(r"vouched-([0-9a-f]{14})")
+_LEADERLESS: Final = "vouched-leaderless"
 
 
 def give(files: Files, data: str) -> int:
@@ -25,6 +29,7 @@ def give(files: Files, data: str) -> int:
     earlier, word = find(files, data), int.from_bytes(files.entropy(7)) | 1
     if earlier is not None:
         take_back(files, data, earlier)
+    note_leaders(files, data)
     files.create(_path(data, word)).close()
     with suppress(FileNotFoundError):
         files.remove(join(data, refusal.FILE))
@@ -43,6 +48,25 @@ def take_back(files: Files, data: str, word: int) -> None:
     with suppress(FileNotFoundError):
         files.remove(_path(data, word))
     files.sync_dir(data)
+
+
+def take(files: Files, data: str, word: int, *, is_leaderless: bool) -> None:
+    """The node's answer to a word. Raises: OSError."""
+    try:
+        if is_leaderless:
+            files.create(join(data, _LEADERLESS)).close()
+    finally:
+        take_back(files, data, word)
+
+
+def is_leaderless(files: Files, data: str) -> bool:
+    return files.exists(join(data, _LEADERLESS))
+
+
+def note_leaders(files: Files, data: str) -> None:
+    """Raises: OSError."""
+    with suppress(FileNotFoundError):
+        files.remove(join(data, _LEADERLESS))
 
 
 def _path(data: str, word: int) -> str:

@@ -114,6 +114,30 @@ def test_the_operators_word_ends_the_wait_once_and_the_awaited_node_may_return()
     script.check()
 
 
+def test_a_word_for_the_wrong_node_is_answered_as_not_enough_until_there_are_leaders():
+    script = n3_went_on_without_n2()
+    files = script.cluster.machines[N2].files
+    vouch(script, N2)
+    script.run(5.0)
+    assert (vouched.find(files, DATA), vouched.is_leaderless(files, DATA)) == (None, True)
+    vouch(script, N3)
+    script.run_until(lambda: not vouched.is_leaderless(files, DATA), 5.0, "n2 notes its leaders")
+
+
+def test_no_node_says_that_it_waits_for_one_that_runs():
+    script = serving(nodes=5, replication=5)
+    script.kill(N4)
+    live_on(script)
+    script.kill(N3)
+    live_on(script)
+    script.cut_power(N1, N2, N5)
+    script.restart(N2, N3, N4)
+    script.run(15.0)
+    said = [waits(script, name).partition(", because")[0] for name in (N2, N3, N4)]
+    assert any(said)
+    assert not any(name in each for each in said for name in (N2, N3, N4)), said
+
+
 def take(script, via, *dead):
     body = msgspec.json.encode({"step": "take", "dead": dead, "revision": 1 << 20})
     pending = script.send(via, "POST", "/v1/cluster/recover", body, {"KV-Timeout": "30s"})
