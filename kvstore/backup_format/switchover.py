@@ -27,7 +27,7 @@ class _Step(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class SourceStep(_Step, frozen=True):
     step: Literal["close", "reopen", "retire"]
     """Send `reopen` only after the standby has cancelled the switchover with this `number`, and `retire`
-    only after it is promoted."""
+    only after it has committed it."""
     target: Annotated[str, Meta(pattern=r"\A[ -~]{1,255}\Z")]
     """The standby's name, for messages."""
 

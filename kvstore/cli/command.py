@@ -16,7 +16,7 @@ from kvstore.cli.output import FORMS
 from kvstore.errors import KvError
 
 _VALUE_NAMES = ("endpoints", "timeout_s", "output", "context", "ca_file", "cert_file", "key_file")
-_GLOBAL_NAMES = (*_VALUE_NAMES, "is_quiet", "is_plain")
+_GLOBAL_NAMES = (*_VALUE_NAMES, "accepts_stale", "is_quiet", "is_plain")
 
 _TLS_FILES = (
     ("ca", "KVCTL_CA", "With https: CA certificate to verify the nodes with; default: the system's CAs."),
@@ -91,6 +91,7 @@ def global_options(*, is_hidden: bool = False) -> list[click.Parameter]:
             )
             for name, variable, text in _TLS_FILES
         ),
+        flag("--stale", "accepts_stale", help="Let a standby answer reads, with data that may be old."),
         flag("-q", "--quiet", "is_quiet", help="Print no hints on stderr."),
         flag("--no-color", "is_plain", help="Use no colours."),
     ]
@@ -104,6 +105,7 @@ def take_globals(context: click.Context) -> Settings:
         if given[name] is not None:
             setattr(settings, name, given[name])
             settings.sources[_option_name(name)] = _source_of(context, name)
+    settings.accepts_stale = settings.accepts_stale or bool(given["accepts_stale"])
     settings.is_quiet = settings.is_quiet or bool(given["is_quiet"])
     settings.has_color = settings.has_color and not given["is_plain"] and "NO_COLOR" not in os.environ
     if not settings.has_color:

@@ -80,6 +80,7 @@ class Settings:
     ca_file: str | None = None
     cert_file: str | None = None
     key_file: str | None = None
+    accepts_stale: bool = False
     is_quiet: bool = False
     has_color: bool = True
     sources: dict[str, str] = field(default_factory=dict)
@@ -183,13 +184,15 @@ class Settings:
                 tls=self._client_tls(endpoints, has_token=any(credential)),
                 token=credential.token,
                 token_file=credential.file,
+                stale=self.accepts_stale,
             )
 
         if self.kept is None or is_long:
             return make(Client)
         from kvstore.cli.kept_client import KeptClient
 
-        key = (*endpoints, self.timeout(), credential, *map(self._file, ("ca", "cert", "key")))
+        key: tuple[object, ...] = (*endpoints, self.timeout(), credential, self.accepts_stale)
+        key += tuple(map(self._file, ("ca", "cert", "key")))
         if key not in self.kept:
             self.kept[key] = make(KeptClient)
         return self.kept[key]
@@ -209,6 +212,7 @@ class Settings:
             trust=self._client_tls(endpoints),
             token=credential.token,
             token_file=credential.file,
+            accepts_stale=self.accepts_stale,
         )
 
     def token(self) -> str | None:

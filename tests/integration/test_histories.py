@@ -56,7 +56,7 @@ def put(cluster: LocalCluster, *keys: str) -> None:
 
 
 def keys_of(cluster: LocalCluster) -> list[str] | None:
-    with suppress(KvError), Client(cluster.client["n1"], timeout=60) as kv:
+    with suppress(KvError), Client(cluster.client["n1"], timeout=60, stale=True) as kv:
         return [item.key.decode() for item in kv.scan()]
     return None
 

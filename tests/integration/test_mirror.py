@@ -17,7 +17,7 @@ import redis
 from chaos import moments
 from chaos.moments import kvctl_command
 from kvstore.client import Client
-from kvstore.errors import KvError, ReadOnly, Unauthenticated
+from kvstore.errors import KvError, NotReady, ReadOnly, Unauthenticated
 from kvstore.rules.access import tokens
 from tests.support.local_cluster import PROJECT, kvctl, served_cluster
 from tests.support.transfers import OPENING, Transfers, balance, open_accounts
@@ -31,7 +31,7 @@ def test_a_mirror_resumes_copies_again_when_told_to_and_ends_at_the_promotion(tm
         source = stack.enter_context(served_cluster(tmp_path / "source", nodes=1, shards=4))
         standby = stack.enter_context(served_cluster(tmp_path / "standby", nodes=1, shards=2))
         [here], [there] = source.client.values(), standby.client.values()
-        kv, copy = (stack.enter_context(Client(each, timeout=30.0)) for each in (here, there))
+        kv, copy = (stack.enter_context(Client(each, timeout=30.0, stale=True)) for each in (here, there))
 
         def mirror(*options: str, ends: tuple[str, str] = (here, there)) -> subprocess.Popen[str]:
             command = [sys.executable, "-m", "kvstore.cli", "mirror", "--endpoints", ends[0], "--to", ends[1]]
@@ -64,6 +64,16 @@ def test_a_mirror_resumes_copies_again_when_told_to_and_ends_at_the_promotion(tm
         catch_up("first")
         with pytest.raises(ReadOnly):
             copy.put("first", "")
+        with Client(there, timeout=600) as plain:
+            for read in (lambda: plain.get("first"), lambda: next(plain.watch(key="first"))):
+                with pytest.raises(NotReady, match="stale=True"):
+                    read()
+        with copy.watch(key="watched") as watch, Client(there, here, timeout=30.0) as both:
+            assert both.get("first") is not None
+            assert not both._driver.core.routes.is_standby
+            assert watch.next(0.1) is None
+        assert "first" in kvctl(standby, "export", "first").stdout
+        assert kvctl(standby, "--stale", "get", "first").returncode == 0
         assert "the source is itself a standby" in refusal(mirror(ends=(there, here)))
         assert "another mirror feeds this standby" in refusal(mirror())
         with urlopen(f"http://{there}/metrics") as metrics:
@@ -112,7 +122,7 @@ def test_the_data_of_all_ports_and_the_users_arrive(tmp_path: Path) -> None:
             for name, shards in (("source", 2), ("standby", 4))
         )
         kv = stack.enter_context(Client(source.client["n1"], timeout=60, token=root))
-        copy = stack.enter_context(Client(standby.client["n1"], timeout=60, token=own))
+        copy = stack.enter_context(Client(standby.client["n1"], timeout=60, token=own, stale=True))
         db = stack.enter_context(redis.Redis.from_url(f"redis://{source.redis['n1']}/3"))
         body = json.dumps({"key": b64encode(b"e").decode(), "value": b64encode(b"1").decode()}).encode()
         urlopen(f"http://{source.etcd['n1']}/v3/kv/put", body, timeout=60).close()
@@ -137,8 +147,10 @@ def test_the_data_of_all_ports_and_the_users_arrive(tmp_path: Path) -> None:
 
         catch_up()
         db, db_copy = (
-            stack.enter_context(redis.Redis.from_url(f"redis://root:{root}@{each.redis['n1']}/3"))
-            for each in (source, standby)
+            stack.enter_context(
+                redis.Redis.from_url(f"redis://root:{root}@{each.redis['n1']}/3", client_name=name)
+            )
+            for each, name in ((source, None), (standby, "stale-reads"))
         )
         db.hdel("hash", "a")
         db.rpush("list", *range(300))
@@ -151,7 +163,9 @@ def test_the_data_of_all_ports_and_the_users_arrive(tmp_path: Path) -> None:
         catch_up()
         assert (db_copy.hgetall("hash"), db_copy.llen("list")) == ({b"b": b"2"}, 300)
         resp3 = stack.enter_context(
-            redis.Redis.from_url(f"redis://root:{root}@{standby.redis['n1']}/3", protocol=3)
+            redis.Redis.from_url(
+                f"redis://root:{root}@{standby.redis['n1']}/3", protocol=3, client_name="stale-reads"
+            )
         )
 
         def roles() -> tuple[object, ...]:

@@ -226,10 +226,10 @@ def test_backups_and_mirrors_work_if_one_side_is_not_upgraded(
         source.put("deleted", b"1")
         mirror = source.start_kvctl("mirror", "--to", standby.cluster.client["n1"], KVCTL_TO_TOKEN=token)
         stack.callback(stack.enter_context(mirror).kill)
-        source.cluster.wait_until(lambda: standby.get("deleted").status == 200, 120, "nothing is copied")
+        source.cluster.wait_until(lambda: standby.peek("deleted").status == 200, 120, "nothing is copied")
         with Client(source.cluster.client["n1"], token=token, timeout=60) as kv:
             kv.delete("deleted")
-        source.cluster.wait_until(lambda: standby.get("deleted").status == 404, 120, "no cut is applied")
+        source.cluster.wait_until(lambda: standby.peek("deleted").status == 404, 120, "no cut is applied")
         mirror.kill()
         standby.kvctl("cluster", "promote")
         contents.check(standby, notes | {"is_standby": True}, is_copy=True)

@@ -14,8 +14,9 @@ NOTES = (
     "Renewals, releases and acknowledgements pass the write queue. Only a log that is full refuses them.",
     "*waits* goes on by itself. *on_outage* follows that option. *loads* returns the value, unstored.",
     "Without a majority, etcd's watches and Redis' blocking commands wait. A standby refuses `WAIT`.",
-    "A site that was switched away from still answers administrators, but no flags by HTTP. Writes that read "
-    "first, and `PING`, are *unavailable* there.",
+    "A standby serves reads that [ask for stale data](../operations/standby.md#what-a-standby-serves). It "
+    "and a site that was switched away from answer administrators, but no flags by HTTP. Writes that "
+    "read first are *unavailable* at both, and `PING` at the latter.",
 )
 ERRORS = (
     ("unavailable", "503, 504", "`Unavailable`", "`TRYAGAIN`, `MASTERDOWN`, `ERR outcome unknown`"),

@@ -61,6 +61,10 @@ class Site:
     def get(self, key: str | bytes) -> Answer:
         return self.send("GET", f"/v1/kv/{quote(key)}")
 
+    def peek(self, key: str) -> Answer:
+        """A stale read, which a standby answers too."""
+        return self.send("GET", f"/v1/kv/{quote(key)}?consistency=stale")
+
     def etcd(self, method: str, **fields: Any) -> Any:
         """Fields that are bytes are sent in base64."""
         body = json.dumps(fields, default=lambda each: b64encode(each).decode()).encode()

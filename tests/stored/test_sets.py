@@ -61,9 +61,9 @@ def test_a_mirror_copies_an_opened_directory_whole(site: Site, tmp_path: Path) -
         start(source := Site(cluster))
         with source.start_kvctl("mirror", "--to", site.cluster.client["n1"]) as mirror:
             try:
-                cluster.wait_until(lambda: site.get("twice").status == 200, WAIT_S, "nothing is copied")
+                cluster.wait_until(lambda: site.peek("twice").status == 200, WAIT_S, "nothing is copied")
                 source.put("_redis/streamed", b"1")
-                cluster.wait_until(lambda: site.get("_redis/streamed").status == 200, WAIT_S, "no cut")
+                cluster.wait_until(lambda: site.peek("_redis/streamed").status == 200, WAIT_S, "no cut")
             finally:
                 mirror.kill()
     site.kvctl("cluster", "promote")

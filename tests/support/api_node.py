@@ -411,6 +411,9 @@ class StubCluster:
     def switches_to(self) -> str:
         return ""
 
+    def is_standby(self) -> bool:
+        return False
+
     def standby(self) -> None:
         return None
 

@@ -26,6 +26,7 @@ class LocalCall:
         token=None,
         timeout_s=None,
         requires_leader=False,
+        wants_stale=False,
         on_message=lambda message: None,
         on_end=lambda failure: None,
         turn=lambda: None,
@@ -40,6 +41,7 @@ class LocalCall:
         self._on_message, self._on_end, self._turn = on_message, on_end, turn
         credentials = credentials_of(token, "", "10.9.9.9")
         self.call = EtcdCall(port, METHODS[name], self, credentials, timeout_s, requires_leader)
+        self.call.wants_stale = wants_stale
         port.start(self.call, request)
         turn()
 

@@ -83,6 +83,7 @@ class BaseClient[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]]:
         tls: Trust | None = None,
         token: str | None = None,
         token_file: str | os.PathLike[str] | None = None,
+        stale: bool = False,
     ) -> None:
         """Create a client. It connects at its first call.
 
@@ -97,6 +98,7 @@ class BaseClient[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]]:
                 is needed for a client certificate. None uses the system's CAs.
             token: the credential for a cluster with authentication on. `kvctl user add` creates one.
             token_file: a file with the token, in place of `token`. It is read again when it has changed.
+            stale: let a standby answer all reads and watches, with data that may be old.
         """
         self._driver = self._driver_type(
             endpoints,
@@ -107,6 +109,7 @@ class BaseClient[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]]:
             token=token,
             token_file=token_file,
             follows_endpoints=True,
+            accepts_stale=stale,
         )
         self._set_up_coalescing(direct)
 

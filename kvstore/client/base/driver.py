@@ -56,6 +56,7 @@ class BaseDriver(forks.PerProcess):
         token: str | None = None,
         token_file: str | os.PathLike[str] | None = None,
         follows_endpoints: bool = False,
+        accepts_stale: bool = False,
     ) -> None:
         super().__init__()
         self.timeout_s = time_limit_s(timeout)
@@ -66,7 +67,7 @@ class BaseDriver(forks.PerProcess):
         """Each starts a background watch that a forked child needs even if it never reads the copy."""
         self._endpoints, self._follows_endpoints = endpoints, follows_endpoints
         self._token = _token_source(token, token_file)
-        self._is_routing, self._is_patient = is_routing, is_patient
+        self._is_routing, self._is_patient, self._accepts_stale = is_routing, is_patient, accepts_stale
         self._tls: ClientTls | None = None
         routes = Routes(endpoints)
         if routes.is_tls or trust is not None:
@@ -100,6 +101,7 @@ class BaseDriver(forks.PerProcess):
         self._core = ClientCore(
             Routes(self._endpoints, probe), sessions, is_routing=self._is_routing, is_patient=self._is_patient
         )
+        self._core.accepts_stale = self._accepts_stale
         if self._follows_endpoints:
             self._core.spawn_survey = spawn
             if parents is not None and parents.routes.is_standby:

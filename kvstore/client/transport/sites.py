@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from kvstore.client.transport import codec
 from kvstore.client.transport.exchange import Event, Fault, Send, Sleep
 from kvstore.client.transport.reachability import WHICH
-from kvstore.client.transport.routes import cluster_id_of, is_misdirected
+from kvstore.client.transport.routes import OLD_DATA, cluster_id_of, is_misdirected
 from kvstore.errors import KvError, ReadOnly
 
 if TYPE_CHECKING:
@@ -79,11 +79,11 @@ class Sites:
 
     def on_error(self, error: KvError, now: float) -> None:
         """Take note of an answer to a request that has named the present cluster."""
+        reason = error.fields.get("reason")
+        self._core.has_used_standby |= reason == "standby"
         if is_misdirected(error):
             self.hurry(now)
-        elif self.is_watchful and (
-            isinstance(error, ReadOnly) or error.fields.get("reason") == "switched-away"
-        ):
+        elif self.is_watchful and (isinstance(error, ReadOnly) or reason in OLD_DATA):
             self._refused_at = now
             self.hurry(now)
 

@@ -1,7 +1,8 @@
-"""What a node does once a switchover has promoted its cluster's standby.
+"""What a node does if its cluster has only old data: as a standby, or once a switchover has replaced it.
 
-The write barrier already refuses writes. But the data now changes elsewhere, so no read here is linearizable,
-and no wait would ever end. The ports refuse those. Reads by the node itself and by administrators go on.
+The shards already refuse writes. But the data changes elsewhere, so no read here is linearizable. The ports
+refuse reads that do not ask for stale data. At a replaced site they refuse all waits too, since none would
+ever end. Reads by the node itself and by administrators go on.
 """
 
 from collections.abc import Callable
@@ -15,6 +16,16 @@ SWITCHED_AWAY: Final = "switched_away"
 
 class SwitchedAway(NotReady):
     """Callers see `not-ready`, after which clients of every release try their other addresses."""
+
+
+class OnStandby(NotReady):
+    """Callers see `not-ready` too."""
+
+
+def standby_refusal(way: str) -> OnStandby:
+    """`way` says how the port's callers ask for stale data."""
+    detail = f"this cluster is a standby, so its data may be old. To read it anyway, {way}"
+    return OnStandby(detail, reason="standby")
 
 
 def refusal(successor: str) -> SwitchedAway:

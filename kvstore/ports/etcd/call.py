@@ -111,6 +111,7 @@ class EtcdCall:
         "shard",
         "started_s",
         "timeout_s",
+        "wants_stale",
     )
 
     caller: Caller
@@ -134,6 +135,8 @@ class EtcdCall:
         self.timeout_s = timeout_s
         self.requires_leader = requires_leader
         """True if the client sent the metadata `hasleader: true`."""
+        self.wants_stale = False
+        """True if the client sent the metadata `kv-stale: 1`. The channel sets it."""
         self.started_s = self.arrived_s = self.runs_since_s = port.now()
         """`arrived_s` is reset when the request has fully arrived, and `runs_since_s` when its handler
         starts."""

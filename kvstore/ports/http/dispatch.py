@@ -106,7 +106,7 @@ class Api:
         self.now: Any = backend.runtime.now
         self.request_s = backend.config.timeouts.request_s
         self._access = backend.access
-        self._old_site = backend.old_site
+        self._has_old_data = backend.has_old_data
         self._hosts = HostNames(backend.config, lambda: (node.client for node in backend.view.routes().nodes))
         self._id_prefix = backend.id_prefix.encode()
         self._id_count = 0
@@ -237,7 +237,7 @@ class Api:
                 self._check_host(exchange)
             key = target.removeprefix(_KEY_PREFIX)
             is_plain = key != target and "?" not in key and "#" not in key
-            if is_plain and (handler := _HOT.get(request.method)) and not self._old_site.successor:
+            if is_plain and (handler := _HOT.get(request.method)) and not self._has_old_data():
                 exchange.route = handler.__name__
                 if exchange.caller is not UNRESTRICTED:
                     self.service.backend.guard.admit(exchange.caller)
@@ -306,8 +306,7 @@ class Api:
         if query_text:
             exchange.query = api.parse_query(query_text, *self._parameters[route.name])
             exchange.wants_redirect = api.flag_of(exchange.query, "redirect")
-        if self._old_site.successor and not old_site.is_served(route, exchange):
-            raise self._old_site.refusal()
+        old_site.check(route, exchange)
         work = _audited(route, exchange, arguments) if route.audit else route.handler(exchange, *arguments)
         if work is not None:
             exchange.answer_by(work)

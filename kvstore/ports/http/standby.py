@@ -10,6 +10,7 @@ from kvstore.base.encoding.admin_bodies import MirrorClaim, MirrorFeed
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
+from kvstore.service.backup.promotion_check import PromotionCheck
 from kvstore.service.backup.standby import MirrorProgress, Promotion
 
 _DECODER: Final = msgspec.msgpack.Decoder(MirrorClaim | MirrorFeed)
@@ -48,10 +49,11 @@ async def mirror(exchange: Exchange) -> None:
     errors=_ERRORS,
 )
 async def promote(exchange: Exchange) -> None:
-    """Make a standby writable at the last consistent state that it has received. Repeat the request until the
-    answer says `done`."""
+    """Make a standby writable at the last consistent state that it has received. Repeat the request, with the
+    answer's `after`, until it says `done`. It is refused while the source's changes still arrive."""
     try:
-        after = bytes.fromhex(exchange.query.get("after", b"").decode())
+        text = exchange.query.get("after", b"").decode()
+        after = PromotionCheck.of_text(text) or bytes.fromhex(text)
     except ValueError:
         raise InvalidArgument("give the `after` of the previous answer", parameter="after") from None
     exchange.reply(await exchange.service.standbys.promote(exchange, after))
@@ -80,7 +82,7 @@ async def switchover_source(exchange: Exchange) -> None:
 )
 async def step_source(exchange: Exchange) -> None:
     """Close this cluster to writes for a switchover, reopen it after a cancellation, or retire it after the
-    promotion."""
+    commit."""
     step = exchange.body(SourceStep, "a SourceStep")
     exchange.act.note(step=step.step, target=step.target)
     exchange.reply(await exchange.service.switchovers.step_source(exchange, step))

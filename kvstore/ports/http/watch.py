@@ -24,6 +24,7 @@ routes = Routes()
         Parameter("prefix", "bytes", "Watch all keys that begin with these bytes."),
         Parameter("from", "string", "Resume at this position: the `pos` of an event or of a scan."),
         Parameter("prev", "boolean", "Add the item that each change replaced."),
+        Parameter("consistency", "string", "With stale, a standby serves the watch.", choices=("stale",)),
     ),
     headers=("Last-Event-ID",),
     answers={200: ("A stream of events.", {"application/x-ndjson": Event, "text/event-stream": str})},
@@ -33,6 +34,7 @@ async def watch(exchange: Exchange) -> None:
     """Stream the changes of some keys, of a prefix, or of all keys, as lines of JSON. `Accept:
     text/event-stream` sends server-sent events."""
     request, query, watches = exchange.request, exchange.query, exchange.service.watches
+    api.choice_of(query, "consistency", ("stale",), "stale")
     if "key" in query and "prefix" in query:
         raise InvalidArgument("give either key or prefix, not both", parameter="prefix")
     is_sse = api.wants(request.headers, "text/event-stream", "application/x-ndjson")

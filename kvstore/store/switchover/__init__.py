@@ -11,10 +11,10 @@
 3. **Commit.** The standby waits until all its shards have a cut with those revisions, whose lease marks have
    reached those indexes. No clock is compared. Then one entry in the shard of the standby's ledger promotes
    it, unless the number is cancelled.
-4. **Promote**, as `store/standby/` describes.
-5. **Retire.** The source's meta shard records its successor. Each node that learns of it refuses reads
-   (`node/meta/old_site.py`), and kvctl waits until all report that. Between steps 4 and 5, reads at the
-   source can be out of date.
+4. **Retire.** The source's meta shard records its successor. Each node that learns of it refuses reads
+   (`node/meta/old_site.py`), and kvctl waits up to 5 s until all report that.
+5. **Promote**, as `store/standby/` describes. It happens even if the source has not confirmed, because no
+   site takes writes until then.
 
 A cancellation is an entry in the same shard as the commit, so exactly one of them wins. The barriers are
 lifted only after a cancellation has won, the meta shard's last. Each shard keeps the number, so a late

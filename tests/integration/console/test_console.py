@@ -354,6 +354,19 @@ def test_the_audit_page_shows_a_deleted_prefix_as_text(page, api):
     shows(page, f"delete range prefix=audited{MARKUP} deleted=0")
 
 
+def test_the_console_asks_a_standby_for_stale_data(page, api):
+    def refuse_unless_stale(route):
+        if route.request.headers.get("kv-stale") == "1":
+            route.continue_()
+        else:
+            route.fulfill(status=503, json={"code": "not-ready", "reason": "standby", "detail": "old"})
+
+    api("POST", "/v1/leases", {"id": "mirrored", "ttl": "1h"})
+    page.route("**/v1/leases*", refuse_unless_stale)
+    page.goto("#/leases")
+    expect(page.locator("main")).to_contain_text("mirrored")
+
+
 def test_a_standby_has_a_banner_until_it_is_promoted(page, api):
     info = api("GET", "/v1/info") | {"standby": msgspec.to_builtins(StandbyRow(MARKUP, 1, 1.5))}
     page.route("**/v1/info", lambda route: route.fulfill(json=info))

@@ -153,7 +153,7 @@ def test_single_copies_with_tls_and_tokens_are_upgraded_mirrored_and_restored(ku
         f"{variable('mirror', 0, 'KVCTL_TOKEN')},{variable('mirror', 1, 'KVCTL_TO_TOKEN')},"
         "mirror.sourceCaSecret=kvstore"
     )
-    assert eventually(lambda: standby.kvctl("get", "key7")) == value
+    assert eventually(lambda: standby.kvctl("get", "--stale", "key7")) == value
 
     # Only a check that the nodes accept can allow fewer pods.
     source.upgrade("store.replicas=2")

@@ -23,7 +23,8 @@ def copied(nodes: int = 1, shards: int = 2) -> Standby:
 
 
 def etcd(standby: Standby, name: str, **fields) -> LocalCall:
-    call = LocalCall(EtcdPort(standby.process(N1).etcd.service), name, METHODS[name].request(**fields))
+    port = EtcdPort(standby.process(N1).etcd.service)
+    call = LocalCall(port, name, METHODS[name].request(**fields), wants_stale=standby.wants_stale())
     standby.run_until(lambda: call.is_ended, 6.0, "the call is answered")
     return call
 

@@ -10,6 +10,7 @@ import msgspec
 from kvstore.backup_format.changes import Cut, Item, Keys, Leases, Position, Records, ShardPosition
 from kvstore.backup_format.mirror import Feeder, Step, position_of
 from kvstore.base.http.messages import Response
+from kvstore.service.backup.promotion_check import WAITS_MS, PromotionCheck
 from kvstore.types import NodeId
 from tests.sim.clients.stream_clients import ChangeReader, Copy, full_backup
 from tests.sim.stages.redis_stages import RedisScript
@@ -19,6 +20,8 @@ PACKED = {"Accept": "application/msgpack", "Content-Type": "application/msgpack"
 SOURCE_ID = "5" * 32
 SOURCE_CLOCK_MS = 1_000_000
 STEP_TIMEOUT_S = 6.0
+CHECKED = PromotionCheck(1 << 62, 0, WAITS_MS[0]).text()
+"""With this `after`, a promotion begins at once, as if it had seen that no cuts arrive."""
 
 
 def content_of(response: Response) -> Any:
@@ -44,6 +47,18 @@ class Standby(RedisScript):
     """A cluster that the test feeds with items of its own making."""
 
     feeder: Feeder
+    asks_for_stale = True
+    """Whether requests do so while their node is a standby."""
+
+    def wants_stale(self, name: NodeId = N1) -> bool:
+        process = self.cluster.processes.get(name)
+        return self.asks_for_stale and bool(process and process.api.service.backend.view.is_standby())
+
+    def send(
+        self, name: NodeId, method: str, target: str, body: bytes = b"", headers: dict[str, str] | None = None
+    ) -> Pending:
+        stale = {"KV-Stale": "1"} if self.wants_stale(name) else {}
+        return super().send(name, method, target, body, stale | (headers or {}))
 
     def begin_step(self, step: Step, at: NodeId = N1) -> Pending:
         return self.send(at, "POST", "/v1/mirror", msgspec.msgpack.encode(step), PACKED)
@@ -77,7 +92,7 @@ class Standby(RedisScript):
         return {**last, "rows": []}
 
     def promote(self) -> Any:
-        answer = {"after": ""}
+        answer = {"after": CHECKED}
         while not answer.get("done", "code" in answer):
             answer = self.json("POST", f"/v1/cluster/promote?after={answer['after']}")
         return answer

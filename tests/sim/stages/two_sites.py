@@ -82,7 +82,7 @@ class TwoSites:
         return Switchover(self._site(self.source), self._site(self.standby), self, say, self.warnings.append)
 
     def _site(self, site):
-        def ask(method, target, body):
+        def ask(method, target, body, timeout_s=None):
             node = self.node_of(site)
             pending = self.send(site, node, method, target, body)
             self.requests.append((site, method, target, body))

@@ -39,7 +39,7 @@ ROWS = {
         **each("overview overview_metrics"),
         **each("cluster nodes shards routes activity audit info livez metrics own_grants followers"),
     },
-    LOCAL.but("switched away", DOWN): {
+    LOCAL.but("switched away", DOWN).but("standby", DOWN): {
         "evaluate": lambda h: h("evaluate", h.created("experiment"), body=CONTEXT),
         "evaluate_all": lambda h: h("evaluate_all", body=CONTEXT),
     },
@@ -63,9 +63,10 @@ ROWS = {
             lambda h, name: h(name, h.queue()),
         ),
         **each("limit_policy experiment cache", of_created),
-        **each("limit_policies experiments readyz"),
+        **each("limit_policies experiments"),
     },
-    READS.but("switched away", OK): {
+    READS.but("standby", OK): each("readyz"),
+    READS.but("switched away", OK).but("standby", OK): {
         **each("user role", of_created),
         **each("usage lease_list caches users roles auth quotas"),
     },

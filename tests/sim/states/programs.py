@@ -306,7 +306,7 @@ ROWS = {
         **methods("SharedCache.put", Program.shared, "k", "v"),
         **methods("SharedCache.delete", Program.shared, "k"),
     },
-    READS.but("switched away", OK): {
+    READS.but("switched away", OK).but("standby", OK): {
         **methods("Client.leases", KV),
     },
     VIEWS: {
@@ -344,7 +344,7 @@ ROWS = {
         **methods("Queue.put_many", Program.queue, ["v", "w"]),
         **methods("NearCache.put", Program.near, NAME, "v"),
     },
-    ADDS.but("switched away", DOWN): {
+    ADDS.but("switched away", DOWN).but("standby", DOWN): {
         "Typed.update": lambda p: partial(typed(p).update, p.key(), lambda number: 100 * number),
     },
     CLAIMS: {
@@ -353,7 +353,7 @@ ROWS = {
         "Lock.acquire": lambda p: lambda: p.lock().acquire(),
         **methods("Client.grant", KV, HOUR),
     },
-    CLAIMS.but("switched away", DOWN): {
+    CLAIMS.but("switched away", DOWN).but("standby", DOWN): {
         **methods("SharedCache.clear", Program.shared),
     },
     WORKS: {"Queue.work": work, "Queue.take in a loop": loop},

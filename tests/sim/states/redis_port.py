@@ -47,7 +47,7 @@ LINES = {
         exists K | touch K | type K | ttl K | pttl K | expiretime K | pexpiretime K | scan 0 | keys K | dbsize
         randomkey | object|encoding K | object|refcount K | object|idletime NEW | object|freq NEW
         memory|usage K | get K | mget K | strlen K | substr K 0 1 | getrange K 0 1 | getbit K 0 | bitcount K
-        bitpos K 1 | bitfield_ro K get u8 0 | lcs K K | pfcount P | sort_ro L | watch K | multi; get K; exec
+        bitpos K 1 | bitfield_ro K get u8 0 | lcs K K | pfcount P | sort_ro L | multi; get K; exec
         hget H f | hmget H f | hexists H f | hlen H | hstrlen H f | hscan H 0 | hrandfield H | hkeys H
         hvals H | hgetall H | llen L | lindex L 0 | lrange L 0 1 | lpos L 1
         scard S | sismember S m | smismember S m | srandmember S | sscan S 0 | smembers S | sinter S
@@ -55,9 +55,8 @@ LINES = {
         zrandmember Z | zscan Z 0 | zrange Z 0 1 | zrevrange Z 0 1 | zrangebyscore Z 0 1 | zcount Z 0 1
         zrevrangebyscore Z 1 0 | zrangebylex Z - + | zrevrangebylex Z + - | zlexcount Z - + | zinter 1 Z
         zintercard 1 Z | zdiff 1 Z | zunion 1 Z | xlen X | xrange X - + | xrevrange X + - | xpending X g
-        xread streams X 0 | time | function|flush | xinfo|stream X | xinfo|groups X | xinfo|consumers X g
-        subscribe NEW | psubscribe NEW | ssubscribe NEW | pubsub|numsub NEW | pubsub|shardnumsub NEW
-        pubsub|channels | pubsub|shardchannels | pubsub|numpat | script|exists {SHA}
+        xread streams X 0 | time | xinfo|stream X | xinfo|groups X | xinfo|consumers X g
+        subscribe NEW | psubscribe NEW | ssubscribe NEW | script|exists {SHA}
         select 16; mget K L H S NEW | select 16; exists K L H S NEW
     """,
     FREES: f"""
@@ -83,6 +82,10 @@ LINES = {
     MOVES: """
         rename K NEW | renamenx K NEW | lmove L NEW left left | rpoplpush L NEW | smove S NEW m
         xreadgroup group g c streams X > | xclaim X g n 0 1 | xautoclaim X g n 0 0
+    """,
+    READS.but("standby", OK): """
+        watch K | function|flush | pubsub|numsub NEW | pubsub|shardnumsub NEW | pubsub|channels
+        pubsub|shardchannels | pubsub|numpat
     """,
     LOCAL.but("standby", SHUT): "wait 0 0 | waitaof 0 0 0",
     LOCAL.but("switched away", DOWN): "ping | echo a | unsubscribe | punsubscribe | sunsubscribe",

@@ -31,7 +31,7 @@ class Kind(NamedTuple):
 
 KINDS = [
     LOCAL := Kind("stale reads, flags, live values and other local copies", (OK, OK, OK, OK, OK, OK, OK)),
-    READS := Kind("reads, new watches, and caches in memory", (DOWN, OK, OK, OK, OK, OK, DOWN)),
+    READS := Kind("reads, new watches, and caches in memory", (DOWN, OK, OK, OK, DOWN, OK, DOWN)),
     VIEWS := Kind(
         "`get_all`; transactions and known Redis scripts that only read", (DOWN, OK, OK, OK, SHUT, SHUT, SHUT)
     ),
@@ -54,6 +54,6 @@ KINDS = [
     LEADS := Kind("`lead`", (WAITS, WAITS, OK, WAITS, WAITS, WAITS, WAITS)),
     LIMITS := Kind("limiters, their middlewares and the gateway", (RULE, RULE, OK, RULE, RULE, RULE, RULE)),
     SAVES := Kind("the gateway, for a new `Idempotency-Key`", (DOWN, DOWN, OK, DOWN, DOWN, DOWN, DOWN)),
-    CACHES := Kind("reads and loads of a `SharedCache`", (RULE, OK, OK, OK, OK, OK, RULE)),
-    FILLS := Kind("`NearCache.get_or_load` of a missing key", (DOWN, LOADS, QUOTA, BUSY, LOADS, LOADS, DOWN)),
+    CACHES := Kind("reads and loads of a `SharedCache`", (RULE, OK, OK, OK, RULE, OK, RULE)),
+    FILLS := Kind("`NearCache.get_or_load` of a missing key", (DOWN, LOADS, QUOTA, BUSY, DOWN, LOADS, DOWN)),
 ]

@@ -22,7 +22,7 @@ from unittest.mock import patch
 import click
 
 from kvstore.cli import global_settings, output, progress
-from kvstore.cli.cluster import promote, switchover
+from kvstore.cli.cluster import switchover
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.main import cli
 from kvstore.client.base import driver as base_driver
@@ -144,9 +144,7 @@ class _Pool:
 @contextmanager
 def virtual_kvctl(world: World) -> Iterator[None]:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("KVCTL_")}
-    with _virtual(
-        world, driver, global_settings, output, progress, promote, switchover, *_modules()
-    ) as stack:
+    with _virtual(world, driver, global_settings, output, progress, switchover, *_modules()) as stack:
         for each in (
             patch.dict(os.environ, environment, clear=True),
             patch.object(signal, "signal", lambda *_: None),

@@ -86,7 +86,7 @@ class Database:
                     f"{self.server} is not the Redis port of a kvstore node", exit_codes.USAGE, next_step
                 )
             self.write_bytes_max = int(self.ask(b"CONFIG", b"GET", b"proto-max-bulk-len")[1])
-            # With this name, an export can read a cluster that a switchover has replaced.
+            # With this name, an export can read a standby, or a cluster that a switchover has replaced.
             self.ask(b"CLIENT", b"SETNAME", b"stale-reads")
         else:
             if fields_of(self.ask(b"HELLO", b"2")).get(b"mode") in (b"cluster", b"sentinel"):
@@ -101,10 +101,11 @@ class Database:
         self.delete_unfinished()
 
     def old_site_warning(self) -> str:
-        """Returns what the port tells other clients if a switchover has replaced its cluster, or ""."""
+        """Returns what the port tells other clients if its cluster has old data, or ""."""
         with closing(Connection(self.server, self._timeout_s)) as plain:
             _, reply = plain.exchange([(b"SELECT", b"%d" % self.database), (b"EXISTS", TEMPORARY_PREFIX)])
-        return reply.text.partition(" ")[2] if isinstance(reply, Error) and reply.code == "MASTERDOWN" else ""
+        is_old = isinstance(reply, Error) and reply.code == "MASTERDOWN"
+        return str(reply.text.partition(" ")[2].partition(". ")[0]) if is_old else ""
 
     def delete_unfinished(self) -> None:
         if self.unfinished:

@@ -4,7 +4,7 @@ import logging
 from typing import Final
 
 from kvstore import errors
-from kvstore.node.meta.old_site import SwitchedAway
+from kvstore.node.meta.old_site import OnStandby, SwitchedAway
 
 log = logging.getLogger("kvstore.ports.etcd.status")
 
@@ -44,6 +44,7 @@ _BY_ERROR: Final[dict[type, tuple[int, str | None]]] = {
     errors.OutcomeUnknown: (UNAVAILABLE, "request timed out"),
     errors.ReadTimeout: (UNAVAILABLE, "request timed out"),
     SwitchedAway: (UNAVAILABLE, None),
+    OnStandby: (UNAVAILABLE, None),
     errors.Overloaded: (RESOURCE_EXHAUSTED, "too many requests"),
     errors.DiskFull: (RESOURCE_EXHAUSTED, "mvcc: database space exceeded"),
     errors.QuotaExceeded: (RESOURCE_EXHAUSTED, None),

@@ -79,8 +79,7 @@ class FastPath:
 
     @property
     def is_open(self) -> bool:
-        backend = self._backend
-        return self._space.is_open and not backend.old_site.successor
+        return self._space.is_open and not self._backend.has_old_data()
 
     def try_start(self, fast: FastCall) -> bool:
         """Take a call and answer it in a later turn, or do nothing and return False. The path must be open.

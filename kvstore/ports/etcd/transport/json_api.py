@@ -116,6 +116,7 @@ class JsonApi:
             timeout_s_of(None if timeout is None else timeout.encode(errors="replace")),
             headers.get("Grpc-Metadata-Hasleader") == "true",
         )
+        call.wants_stale = "1" in (headers.get("Grpc-Metadata-Kv-Stale"), headers.get("KV-Stale"))
         call.started_s -= request.waited_s
         call.on_close(channel.on_close)
         request.on_gone = channel.on_gone

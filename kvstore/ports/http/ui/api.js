@@ -125,7 +125,12 @@ async function send(method, path, query, body, signal, more) {
   const address = `../${path}${search && "?"}${search}`;
   const response = await fetch(address, { method, headers, body, signal, cache: "no-store" });
   if (response.ok) return response;
-  if (response.headers.get("Content-Type")?.includes("json")) throw new Problem(parse(await response.text()));
+  if (response.headers.get("Content-Type")?.includes("json")) {
+    const problem = new Problem(parse(await response.text()));
+    if (problem.reason !== "standby" || headers["KV-Stale"]) throw problem;
+    // Every page says that the cluster is a standby, and how far it is behind.
+    return send(method, path, query, body, signal, { ...more, "KV-Stale": "1" });
+  }
   if (response.status >= 502) throw new Error("a proxy cannot reach the node");
   throw new Problem({ detail: `a proxy answered ${response.status} ${response.statusText}` });
 }

@@ -1,8 +1,9 @@
-"""Sends Redis' clients away from a cluster that a switchover has replaced. They look for another server after
-a closed connection, but not after an error."""
+"""Keeps Redis' clients from old data. A standby refuses their reads. A cluster that a switchover has replaced
+also sends them away: they look for another server after a closed connection, but not after an error."""
 
 from typing import TYPE_CHECKING, Final
 
+from kvstore.node.meta.old_site import standby_refusal
 from kvstore.ports.redis.engine.database import READ_ONLY
 from kvstore.ports.redis.engine.replies import CommandError
 from kvstore.ports.redis.engine.table import Command
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
 
 STALE_READS: Final = b"stale-reads"
 """A connection with this name may still read."""
+_SUBSCRIBING: Final = ("subscribe", "psubscribe", "ssubscribe")
 
 
 def dismiss_clients(port: RedisPort) -> None:
@@ -22,6 +24,16 @@ def dismiss_clients(port: RedisPort) -> None:
 
 
 def check(connection: Connection, command: Command) -> None:
+    """Call this if the cluster has old data. Raises: CommandError."""
+    if connection.port.backend.old_site.successor:
+        _check_replaced(connection, command)
+    elif connection.labels["name"] != STALE_READS and (
+        "readonly" in command.flags or command.name in _SUBSCRIBING
+    ):
+        raise CommandError(f"MASTERDOWN {standby_refusal('send CLIENT SETNAME stale-reads').detail}")
+
+
+def _check_replaced(connection: Connection, command: Command) -> None:
     """Raises CommandError and ends the connection, unless the command only concerns it or the node."""
     detail, flags = connection.port.backend.old_site.refusal().detail, command.flags
     reads = command.handler is not None or command.name == "watch"

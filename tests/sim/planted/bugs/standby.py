@@ -143,7 +143,7 @@ def write_resent_to_other_cluster() -> Iterator[None]:
 
 @planted(0, "the old site answers linearizable reads", aim=FOLLOWED, sign="of the old site")
 def old_site_answers_reads() -> Iterator[None]:
-    with patch("kvstore.ports.http.old_site.is_served", lambda *_: True):
+    with patch("kvstore.ports.http.old_site.check", lambda *_: None):
         yield
 
 

@@ -25,7 +25,7 @@ class Failed(Exception):
 
 
 class Ports:
-    """Stays with one node until that gives no answer. Each call raises `Failed`."""
+    """Stays with one node until that gives no answer. Each call raises `Failed`, and accepts stale data."""
 
     def __init__(self, cluster: SimCluster, rng: Random, token: str = ROOT) -> None:
         self.cluster, self.rng, self.token = cluster, rng, token
@@ -37,7 +37,7 @@ class Ports:
         self, method: str, target: str, content: object = None, *, may_miss: bool = False, identity: str = ""
     ) -> Any:
         """A text is sent as it is, and anything else as JSON. With `may_miss`, 404 and 410 return None."""
-        headers = bearer(self.token) | {"Content-Type": "application/json"}
+        headers = bearer(self.token) | {"Content-Type": "application/json", "KV-Stale": "1"}
         if identity:
             headers["Idempotency-Key"] = f'"{identity}"'
         body = b"" if content is None else msgspec.json.encode(content)
@@ -66,6 +66,7 @@ class Ports:
                 method,
                 None if is_stream else message,
                 token=self.token,
+                wants_stale=True,
                 on_message=lambda answer: done(msgspec.json.decode(msgspec.json.encode(to_json(answer)))),
                 on_end=lambda failure: done(Failed(f"{method}: {failure and failure.text}")),
             )
@@ -77,7 +78,8 @@ class Ports:
 
     def redis(self, database: int, *commands: str) -> list[Any]:
         """Sends one pipeline on a new connection, and returns its replies."""
-        pipeline = [each.split(" ") for each in (f"AUTH {self.token}", f"SELECT {database}", *commands)]
+        opening = (f"AUTH {self.token}", "CLIENT SETNAME stale-reads", f"SELECT {database}")
+        pipeline = [each.split(" ") for each in (*opening, *commands)]
         replies: list[Any] = []
 
         def start(at: Process, done: Callable[[Any], None]) -> None:
@@ -91,11 +93,11 @@ class Ports:
             self.cluster.world.after(ANSWER_S, link.close)
 
         self._ask(f"Redis' {commands}", start)
-        for command, reply in zip(commands, replies[2:], strict=True):
+        for command, reply in zip(commands, replies[len(opening) :], strict=True):
             if isinstance(reply, ErrorReply):
                 assert not reply.startswith(("ERR unknown", "ERR syntax", "ERR wrong")), f"{command}: {reply}"
                 raise Failed(f"{command}: {reply}")
-        return replies[2:]
+        return replies[len(opening) :]
 
     def _ask(self, what: str, start: Callable[[Process, Callable[[Any], None]], object]) -> Any:
         processes, answer = self.cluster.processes, Future()

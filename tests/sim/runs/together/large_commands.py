@@ -30,6 +30,7 @@ class LargeCommands(Copying):
         site.cleanup.enter_context(small_parts())
         site.cleanup.enter_context(patch("kvstore.store.standby.apply.RECORDS_MAX", len(NAMES) // 2))
         self._standby, self._backups = self._found(), []
+        self._standby.is_standby = True
         for work in (self._read, self._back_up, self._mirror):
             site.program.spawn(work)
         replaced = set()

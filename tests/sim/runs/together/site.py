@@ -29,6 +29,8 @@ class Site:
         self.cluster, self.world, self.rng = cluster, cluster.world, rng
         self.clusters = [cluster]
         """Also the standby, and those that backups are restored into."""
+        self.is_standby = False
+        """Whether Redis' commands ask for stale data."""
         self.standby: Site | None = None
         self.standby_shape = Shape.plain(1)
         self.around_switchover: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -77,8 +79,16 @@ class Site:
         """One command to any running node. None unless it succeeds."""
         if (process := self.cluster.processes.get(self.some_node())) is None:
             return None
-        link = Link(process, rng, (answer := Future()).settle)
-        link.send(words)
+        answer, replies = Future(), []
+        pipeline = [["CLIENT", "SETNAME", "stale-reads"], words] if self.is_standby else [words]
+
+        def on_reply(reply: Any) -> None:
+            replies.append(reply)
+            if len(replies) == len(pipeline):
+                answer.settle(reply)
+
+        link = Link(process, rng, on_reply)
+        link.send(*pipeline)
         reply = answer.result() if answer.ended.wait(ANSWER_S) else None
         link.close()
         return None if isinstance(reply, ErrorReply) else reply

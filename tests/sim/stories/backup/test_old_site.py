@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.backup.switchover import SOURCE
+from kvstore.backup.switchover import SOURCE, TELL_S, Unconfirmed
 from kvstore.errors import Unavailable
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.api.status import UNAVAILABLE
@@ -120,11 +120,11 @@ def test_waits_end_when_the_site_is_told_and_not_before():
         others = stream.is_ended, watch.is_ended, subscriber.ending, reader.ending
         return [*(each.is_done for each in waits), *map(bool, others)]
 
-    before = []
-    sites.on_request = lambda site, node, step: step == "promote" and before.extend(ended())
+    before = {}
+    sites.on_request = lambda site, node, step: before.setdefault(step, ended())
     switch(sites)
     sites.sleep(0.5)
-    assert (before, ended()) == ([False] * 7, [True] * 7)
+    assert (before["retire"], ended()) == ([False] * 7, [True] * 7)
     assert [each.status for each in waits] == [503, 409, 503]
 
 
@@ -134,8 +134,8 @@ def test_a_node_that_was_down_is_named_and_learns_it_later_for_good():
     source = sites.source
     source.kill(N3)
     sites.sleep(4.0)
-    switch(sites)
-    assert ["no confirmation from n3." in each for each in sites.warnings] == [True]
+    with pytest.raises(Unconfirmed, match="old data: n3"):
+        switch(sites)
     assert statuses(source, N1) == statuses(source, N2) == (503, 503)
     source.start(N3)
     sites.sleep(3.0)
@@ -145,20 +145,31 @@ def test_a_node_that_was_down_is_named_and_learns_it_later_for_good():
     assert b"has replaced" in source.ask(N3, "GET", "/readyz?verbose=1").body
 
 
+def test_the_old_site_refuses_reads_before_the_new_one_takes_writes():
+    sites, found = TwoSites(), []
+    sites.on_request = lambda site, node, step: step == "promote" and found.append(statuses(sites.source))
+    switch(sites)
+    assert found[0] == (503, 503)
+
+
 @pytest.mark.slow
-def test_failing_to_tell_the_source_is_a_warning_and_can_be_made_up_for():
-    sites = TwoSites()
+def test_a_source_that_cannot_be_told_is_named_after_the_promotion_and_can_be_told_later():
+    sites, waits_s = TwoSites(), []
     switchover = sites.switchover()
     ask = switchover._source
 
-    def unless_retiring(method, target, body):
+    def unless_retiring(method, target, body, timeout_s=None):
         if body and body["step"] == "retire":
+            waits_s.append(timeout_s)
+            sites.sleep(timeout_s)
             raise Unavailable("no answer")
         return ask(method, target, body)
 
     switchover._source = unless_retiring
-    switchover.run(30.0)
-    assert ["old data: no answer" in each for each in sites.warnings] == [True]
+    with pytest.raises(Unconfirmed, match="old data: n1"):
+        switchover.run(30.0)
+    assert sum(waits_s) <= TELL_S
+    assert sites.standby.put(N1, "k", "v").status == 201
     assert statuses(sites.source) == (200, 404)
     switch(sites)
     assert statuses(sites.source) == (503, 503)
@@ -168,7 +179,7 @@ def test_failing_to_tell_the_source_is_a_warning_and_can_be_made_up_for():
 def test_a_reopened_site_serves_again_despite_a_late_retirement():
     sites = TwoSites()
     switch(sites)
-    retire = sites.requests[-1][-1]
+    retire = next(body for *_, body in sites.requests if body and body["step"] == "retire")
     sites.is_writable = lambda site: False
     assert sites.switchover().cancel_alone()
     assert sites.source.json("POST", SOURCE, retire)["reason"] == "superseded"

@@ -24,7 +24,16 @@ from tests.sim.stages.bank import JSON, OPENING, Bank, incr, put
 from tests.sim.stages.copied_standby import NAMES, all_at, copied, etcd, redis_row
 from tests.sim.stages.redis_stages import NIL, OK, bulk
 from tests.sim.stages.script import N1, N2, N3, Script
-from tests.sim.stages.standby import SOURCE_CLOCK_MS, SOURCE_ID, STEP_TIMEOUT_S, Mirror, Standby, cut, keys
+from tests.sim.stages.standby import (
+    CHECKED,
+    SOURCE_CLOCK_MS,
+    SOURCE_ID,
+    STEP_TIMEOUT_S,
+    Mirror,
+    Standby,
+    cut,
+    keys,
+)
 
 
 @pytest.mark.slow
@@ -102,7 +111,7 @@ def test_an_interrupted_promotion_completes_a_cut_that_only_some_shards_have() -
     standby.begin_step(commit)
     standby.run(0.5)
     assert set(standby.listed().values()) == {"1", "2"}
-    standby.send(N1, "POST", "/v1/cluster/promote")
+    standby.send(N1, "POST", f"/v1/cluster/promote?after={CHECKED}")
     standby.run(0.5)
     standby.kill(N1)
     standby.mend()
@@ -381,7 +390,7 @@ def test_a_standby_that_is_promoted_at_a_random_moment_has_exactly_its_cut(seed:
         assert source.world.now * 1000 < limit_ms, "the mirror did not resume"
         run(0.1)
     run(rng.uniform(1.0, 3.0))
-    standby.send(N2, "POST", "/v1/cluster/promote")
+    standby.send(N2, "POST", f"/v1/cluster/promote?after={CHECKED}")
     standby.run(rng.uniform(0.0, 0.02))
     standby.kill(N2)
     run(3.0)

@@ -192,7 +192,7 @@ def test_late_steps_of_a_cancelled_switchover_do_nothing():
     closed(sites)
     sites.switchover().cancel()
     sites.mirror.restart()
-    sites.sleep(4.0)
+    sites.sleep(8.0)
     for site, method, target, body in sites.requests:
         if body and body["step"] in ("close", "commit"):
             site.json(method, target, body)

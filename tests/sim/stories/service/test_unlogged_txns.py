@@ -198,6 +198,7 @@ def test_a_standby_neither_reads_several_keys_nor_refutes_a_commit() -> None:
     standby.claim()
     standby.feed(keys(*((name, "1") for name in names)), cut(1))
     client = TxnDriver(standby.cluster, Random(1))
+    client.core.accepts_stale = True
     hopeless = commit([when(names[0]).revision.eq(1)], [op.put(name, "2") for name in names], [])
     with virtual_transactions(standby.world):
         for work in (

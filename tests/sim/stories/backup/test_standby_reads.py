@@ -1,0 +1,99 @@
+"""A standby serves only reads that ask for stale data, and is not promoted beside a running source."""
+
+import pytest
+
+from kvstore.errors import KvError
+from kvstore.ports.etcd.api.status import UNAVAILABLE
+from kvstore.ports.etcd.transport.monitoring import health
+from kvstore.ports.redis.resp.port import RedisPort
+from tests.sim.stages.copied_standby import all_at, copied, etcd
+from tests.sim.stages.script import N1
+from tests.sim.stages.standby import Standby, content_of, cut
+from tests.sim.stages.two_sites import TwoSites
+from tests.support.redis_calls import PortClient
+
+GET = {"op": "get", "key": "k0"}
+STALE = {"KV-Stale": "1"}
+
+
+@pytest.fixture(scope="module")
+def standby():
+    found = copied()
+    found.asks_for_stale = False
+    return found
+
+
+def test_http_refuses_other_reads_and_names_the_way(standby):
+    for target in (
+        *("kv/k0", "kv/k0?consistency=lease", "kv?prefix=", "kv/k0?wait=1s", "watch?key=k0"),
+        *("locks/a", "leases/a", "queues/q", "caches/c/k", "experiments", "redis/0/keys"),
+    ):
+        problem = standby.json("GET", f"/v1/{target}")
+        assert (problem["reason"], "consistency=stale" in problem["detail"]) == ("standby", True), target
+    for ops in ([GET], [GET, {"op": "delete", "key": "k1"}]):
+        assert standby.json("POST", "/v1/batch", {"ops": ops})["reason"] == "standby"
+    assert standby.json("PUT", "/v1/kv/k0", "2")["code"] == "read-only"
+
+
+def test_http_serves_stale_reads_health_checks_and_administrators(standby):
+    assert standby.value(N1, "k0", "stale") == "1"
+    assert standby.ask(N1, "GET", "/v1/kv/k0", b"", STALE).body == b"1"
+    batch = b'{"ops": [{"op": "get", "key": "k0"}]}'
+    assert content_of(standby.ask(N1, "POST", "/v1/batch", batch, STALE))["results"][0]["value"] == "1"
+    for target, headers in (("/v1/watch?key=k0", STALE), ("/v1/watch?key=k0&consistency=stale", {})):
+        assert standby.ask(N1, "HEAD", target, b"", headers).status == 200
+    for target in ("/readyz", "/metrics", "/v1/routes", "/v1/info", "/v1/cluster", "/v1/users"):
+        assert standby.ask(N1, "GET", target).status == 200, target
+
+
+def test_the_etcd_port_serves_serializable_reads_and_health_checks(standby):
+    get = {"request_range": {"key": b"k"}}
+    for name, fields in (("Range", {"key": b"k"}), ("Txn", {"success": [get]}), ("Watch", {})):
+        failure = etcd(standby, name, **fields).failure
+        assert (failure.code, "serializable" in failure.text) == (UNAVAILABLE, True)
+    assert etcd(standby, "Range", key=b"k", serializable=True).failure is None
+    assert etcd(standby, "Range", key=b"health").failure is None
+    assert health(standby.process(N1).etcd.service, "/health").status == 200
+
+
+def test_the_redis_port_serves_a_connection_that_is_named_for_it(standby):
+    process = standby.process(N1)
+    port = process.redis_port or RedisPort(process.api.service.backend, process.redis.service)
+    client = PortClient(port, lambda: standby.run(0.2))
+    for command in ("GET k", "KEYS *", "SUBSCRIBE c"):
+        assert "MASTERDOWN this cluster is a standby" in str(client.send(command)), command
+    assert "PONG" in str(client.send("PING"))
+    assert "READONLY" in str(client.send("SET k 1"))
+    assert client.send("CLIENT SETNAME stale-reads", "STRLEN k")[1] == 0
+
+
+def test_a_promotion_ends_the_refusals_at_once_at_every_node():
+    standby = Standby(nodes=4, shards=1)
+    standby.asks_for_stale = False
+    standby.claim()
+    standby.feed(all_at("1"), cut(1))
+    standby.run(0.5)
+    assert {standby.get(name, "k0").status for name in standby.cluster.processes} == {503}
+    standby.promote()
+    reads = [standby.send(name, "GET", "/v1/kv/k0") for name in standby.cluster.processes]
+    standby.run(0.5)
+    assert [each.status for each in reads] == [200] * 4
+
+
+def test_the_route_promotes_only_once_the_sources_changes_have_stopped():
+    sites = TwoSites()
+    ask, answers = sites._site(sites.standby), [{"after": ""}]
+
+    def promote():
+        while not answers[-1].get("done"):
+            answers.append(ask("POST", f"/v1/cluster/promote?after={answers[-1]['after']}", None))
+
+    with pytest.raises(KvError, match="changes still arrive"):
+        promote()
+    assert not sites.is_writable(sites.standby)
+    sites.mirror.kill()
+    sites.is_writable = lambda site: False  # A source behind a dead mirror cannot be noticed.
+    promote()
+    began_s = sites.standby.world.now
+    assert sites.standby.json("POST", "/v1/cluster/promote")["done"]
+    assert sites.standby.world.now - began_s < 1, "a promoted cluster has made the check"
