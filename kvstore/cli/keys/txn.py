@@ -131,7 +131,7 @@ def _compare(text: str, where: str) -> Compare:
         return Compare(key, subject, relation, operand)
     if subject in ("number", "count") and re.fullmatch(r"([\"']).*\1|.*[*\s]", found["key"], re.DOTALL):
         raise click.UsageError(
-            f"{where}: {found['key']!r} would be taken as it stands, and so compare 0. Leave out the quotes, "
+            f"{where}: the key would be taken as it stands, and so compare 0. Leave out the quotes, "
             "the * or the blank. If they belong to the key, use a JSON document"
         )
     try:

@@ -154,6 +154,25 @@ def test_a_document_that_is_not_understood_is_wrong_usage(
     assert not cluster.seen
 
 
+@pytest.mark.parametrize(
+    "compare", ["w.value >= 30", 'w.value >= "30"', '"s/".count < 1', "s/*.count < 1", "w .number < 1"]
+)
+def test_a_compare_that_would_hold_by_mistake_is_refused(
+    run: Run, cluster: LiveCluster, compare: str
+) -> None:
+    assert run("txn", "--if", compare, "--then", "put a 1").exit_code == 2
+    assert not cluster.seen
+
+
+def test_a_transaction_compares_numbers_and_counts(run: Run) -> None:
+    run("put", "w", "5")
+    compares = ["w.number >= 30", "w.bytes >= 30", "w.number > -1", "w.count == 1", "s/.count > 0"]
+    assert [run("txn", "--if", each).exit_code for each in compares] == [4, 0, 0, 0, 4]
+    document = {"if": [{"start": "a", "count": {"eq": 1}}, {"key": "w", "value_b64": {"ge": "MzA="}}]}
+    assert run("txn", "-", stdin=json.dumps(document).encode()).exit_code == 0
+    assert "5 - 30 is below the minimum 0" in run("txn", "--then", "incr w -30 --min 0 --ttl 1h").stderr
+
+
 def test_a_document_has_all_that_the_api_takes(run: Run, cluster: LiveCluster) -> None:
     compares = [{"key": "a", "revision": {"eq": 0}, "version": {"lt": 1}}, {"key": "a", "value": {"ne": "x"}}]
     then = [{"op": "incr", "key": "n", "by": 0, "min": 0}, {"op": "put", "key": "b", "value": "", "ttl": 30}]
