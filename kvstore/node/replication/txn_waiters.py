@@ -94,7 +94,7 @@ class TxnWaiters:
         self._starving: list[_HeldWrite] = []
         """The writes other than prepares that have been blocked again after they were freed."""
         self._leaves_at: dict[WriteCall, float] = {}
-        """For each waiting prepare or expiry, the time by which it must have reached the front of the line."""
+        """For each waiting prepare or expiry, the time by which it must be at the front of the line."""
         self._byte_count = 0
         self._releases_seen = -1
         self.met_seen = 0

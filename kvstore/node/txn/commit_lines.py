@@ -1,8 +1,8 @@
 """Where a commit across shards waits if its client has taken no turn.
 
 It waits in this node's lines, which costs no message. A key at which a commit has waited or met a lock is
-*busy* for a while. Commits of busy keys take their turn at the keeper (`turns.py`), where they meet the rivals
-that came through other nodes.
+*busy* for a while. Commits of busy keys take their turn at the keeper (`turns.py`), where they meet the
+rivals that came through other nodes.
 """
 
 from collections.abc import Iterable
