@@ -66,8 +66,12 @@ def leaks(garbage, pid, address, requests):
             ("abandoned", request, b""),
             ("broken off", request[: len(request) * 3 // 4], b""),
         ):
-            send(address, sent, awaited)
-            if (size := garbage.collect(pid)) > LARGE_BYTES:
+            # A leak comes with each request, but what a first use or the background leaves does not.
+            for _ in range(2):
+                send(address, sent, awaited)
+                if (size := garbage.collect(pid)) <= LARGE_BYTES:
+                    break
+            else:
                 found.append((request[:60], answer, end, size))
     return found
 

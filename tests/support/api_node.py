@@ -148,6 +148,10 @@ class InstantRouter:
     def on_unlogged(self, kind: type, handler: Any) -> None:
         """Does nothing: no other node forwards calls to this router."""
 
+    def hears_leader(self, shard: ShardId) -> bool:
+        """No node keeps turns."""
+        return False
+
     def local(self, shard: ShardId) -> None:
         """There is no local replica, so feeds read through the router."""
 

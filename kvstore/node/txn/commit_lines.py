@@ -31,7 +31,8 @@ class CommitLines:
         """The id and the home of each turn that was asked for."""
 
     async def wait(self, plan: TxnPlan, deadline: float, *, has_met_lock: bool) -> bytes | None:
-        """Wait for the plan's turn. Returns a key at which others were ahead, if any.
+        """Wait for the plan's turn. Returns a key at which others were ahead, if any. If only the holder of
+        the turn is late, the commit goes on, since it may be a retry that needs no key.
 
         Raises: Overloaded, if the keeper's line is too long for the commit's time. Without a turn it would
         only spoil the tries of others. Clients then come back with more time."""
@@ -61,10 +62,10 @@ class CommitLines:
         while True:
             wait_s = max(0.0, until - self._now())
             state, behind = await self._turns.take(_NO_USER, *turn, keys, wait_s, deadline)
-            if state is TurnState.HELD or behind is None:
+            if state in (TurnState.HELD, TurnState.NONE) or behind is None:
                 return behind
             self._note_busy([behind])
-            if state is TurnState.NONE:
+            if state is TurnState.CROWDED:
                 raise naming(Overloaded("too many commits wait for their turn", retry_after=1), behind)
 
     def _note_busy(self, keys: Iterable[bytes]) -> None:

@@ -8,6 +8,7 @@ promises nothing: the compares and locks of a commit still decide.
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final, NamedTuple
 
 from kvstore.base.encoding.api import TURN_S
@@ -66,6 +67,11 @@ class Lines:
             if place.lapse is None and not place.request_count and self._places.get(name) is place:
                 self._start_lapse(place)
         return Standing(place.has_turn, place.behind)
+
+    def is_next(self, name: Hashable) -> bool:
+        """Whether at most one transaction is ahead of this one in each of its lines."""
+        place = self._places.get(name)
+        return place is None or all(place in islice(self._lines[key], 2) for key in place.keys)
 
     def leave(self, name: Hashable) -> None:
         if (place := self._places.pop(name, None)) is None:

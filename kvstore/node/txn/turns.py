@@ -26,6 +26,8 @@ POLL_S: Final = 0.5
 
 class TurnState(StrEnum):
     NONE = "none"
+    CROWDED = "crowded"
+    """Like NONE, and others that have no turn yet were still ahead."""
     WAITING = "waiting"
     """The place is kept for the next request."""
     HELD = "held"
@@ -90,6 +92,8 @@ class Turns:
                 state = TurnState.HELD
             elif behind is not None and not request.is_last:
                 state = TurnState.WAITING
-        if state is TurnState.NONE:
+            elif not self._lines.is_next(name):
+                state = TurnState.CROWDED
+        if state in (TurnState.NONE, TurnState.CROWDED):
             self._lines.leave(name)
         call.finish(ReadAnswer(call.shard, [state.value, behind], clock_ms))

@@ -81,12 +81,12 @@ class Program:
     def job(self):
         return self.queue().take()
 
-    def within(self, block, method, *arguments):
+    def within(self, block, method, *arguments, **keywords):
         """Calls a method of a batch or a transaction, in its block."""
 
         def run():
             with getattr(self.kv, block)() as inside:
-                result = getattr(inside, method)(*arguments)
+                result = getattr(inside, method)(*arguments, **keywords)
             return result.result() if block == "batch" else result
 
         return run
@@ -311,6 +311,8 @@ ROWS = {
     },
     VIEWS: {
         "Transaction.get_all": lambda p: p.within("txn", "get_all", *"abcd"),
+        "Transaction.scan": lambda p: p.within("txn", "scan", prefix=p.key()),
+        "Transaction.count": lambda p: p.within("txn", "count", prefix=p.key()),
         **methods("Client.get_all", KV, *"abcd"),
     },
     FREES: {
@@ -390,6 +392,8 @@ EXEMPT = {
     "Client.from_env Client.batch Client.txn Client.watch Client.lock Client.queue Client.typed "
     "Client.namespace Limiter.start": "they make or start objects that have rows",
     "Client.fetch Batch.add Batch.settle Transaction.commit Lock.release": "they send what other rows send",
+    "Transaction.typed TypedTransaction.get TypedTransaction.put TypedTransaction.update TypedTransaction.scan "
+    "TypedTransaction.encode TypedTransaction.decode": "they only convert the values of their transaction",
     "Lock.free": "it only sends `lock_free`",
     "Queue.schedule": "it sends `schedule_put`, and repeats it in the background if the store refuses writes",
     "Client.close Watch.close Live.close Limiter.close NearCache.close Experiments.close Queue.stop "

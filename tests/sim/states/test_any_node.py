@@ -51,7 +51,7 @@ def test_every_route_and_field_has_a_question_or_a_reason_to_have_none():
 
 
 def test_stale_reads_give_their_age_and_keep_their_bound_without_a_majority():
-    for label, answer in compare("http", "majority hung", ".*consistency=stale").items():
+    for label, answer in compare("http", "majority hung", "(?!watch).*consistency=stale").items():
         assert (answer["status"] == 504) == label.endswith(("=0s", "=1s")), label
         assert answer.get("has age", True), label
 

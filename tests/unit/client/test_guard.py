@@ -33,7 +33,7 @@ WRITES = [
     (lambda kv: kv.transact(lambda t: t.put("a", "2")), "outer transaction"),
     (lambda kv: kv.txn(), "outer transaction"),
     (lambda kv: kv.typed(int).put("a", 2), "t.put()"),
-    (lambda kv: kv.typed(int).update("a", abs), "t.put()"),
+    (lambda kv: kv.typed(int).update("a", abs), "t.typed(…).update()"),
     (lambda kv: kv.queue("q").put(""), "t.enqueue("),
     (lambda kv: kv.queue("q").put_many([""]), "t.enqueue("),
     (lambda kv: kv.queue("q").take(wait=0), "t.ack("),

@@ -76,10 +76,16 @@ def ending(made, end):
     return made, lambda: end(made)
 
 
+def typed_txn_of(kv):
+    transaction, end = SUBJECTS["Transaction"](kv)
+    return transaction.typed(int), end
+
+
 SUBJECTS = {
     "Client": lambda kv: (kv, kv.close),
     "Batch": batch_of,
     "Transaction": lambda kv: ending(entered(begun(kv.txn())), left),
+    "TypedTransaction": typed_txn_of,
     "Watch": lambda kv: ending(kv.watch(key=FULL, snapshot=True), lambda watch: watch.close()),
     "Lease": lambda kv: ending(kv.grant(60), lambda lease: lease.revoke()),
     "Lock": lambda kv: (kv.lock(NEW, wait=0), kv.close),
@@ -140,6 +146,15 @@ ROWS = {
     "Transaction.ack": Row(lambda t: t.ack("a token"), TypeError, TypeError, TypeError),
     "Transaction.get": Row(lambda t: t.get(FULL), True, True, True),
     "Transaction.get_all": Row(lambda t: all(t.get_all(FULL, NEW)), False, False, False),
+    "Transaction.scan": Row(lambda t: t.scan(prefix=FULL), True, True, True),
+    "Transaction.count": Row(lambda t: t.count(prefix=FULL), True, True, True),
+    "Transaction.typed": Row(lambda t: t.typed(int).get(FULL), True, True, True),
+    "TypedTransaction.get": Row(lambda typed: typed.get(NEW), False, False, False),
+    "TypedTransaction.scan": Row(lambda typed: typed.scan(prefix=FULL), True, True, True),
+    "TypedTransaction.put": Row(lambda typed: typed.put(NEW, 0), False, False, ENDED),
+    "TypedTransaction.update": Row(lambda typed: typed.update(FULL, lambda n: n - 1), False, True, ENDED),
+    "TypedTransaction.encode": Row(lambda typed: typed.encode(1), True, True, True),
+    "TypedTransaction.decode": Row(lambda typed: typed.decode(b"0"), False, False, False),
     "Transaction.commit": Row(lambda t: t.commit(), False, False, False),
     "Watch.begin": Row(lambda watch: watch.begin(), False, False, CLOSED),
     "Watch.next": Row(lambda watch: watch.next(None if watch.pos is None else 0), True, False, False),

@@ -208,7 +208,7 @@ async def test_a_scan_shows_the_writes_of_another_task_wholly_or_not_at_all(clus
 
 
 def test_the_name_of_a_range_is_no_longer_than_a_key(cluster):
-    compare = {"prefix": "a" * 5000, "start": "b", "count": {"eq": 0}}
+    compare = {"prefix": "a" * 5000, "count": {"eq": 0}}
     with Client(*cluster.endpoints) as kv, pytest.raises(TooLarge):
         kv.fetch("POST", "/v1/txn", {"if": [compare]})
 

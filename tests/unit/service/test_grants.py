@@ -227,6 +227,7 @@ CASES: dict[str, Case] = {
     "accounts.users": Case("admin", lambda s, c: s.accounts.users(c)),
     "accounts.user": Case("admin", lambda s, c: s.accounts.user(c, "bob")),
     "accounts.put_user": Case("admin", lambda s, c: s.accounts.put_user(c, "bob", ["root"], {})),
+    "accounts.admit": Case("admin", lambda s, c: s.accounts.admit(c, "bob", [])),
     "accounts.remove_user": Case("admin", lambda s, c: s.accounts.remove_user(c, "bob")),
     "accounts.add_tokens": Case("admin", lambda s, c: s.accounts.add_tokens(c, "bob", {"bob.2": "0" * 64})),
     "accounts.remove_token": Case("admin", lambda s, c: s.accounts.remove_token(c, "bob", "bob.01")),

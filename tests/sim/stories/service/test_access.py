@@ -184,6 +184,7 @@ def test_a_user_is_removed_at_a_node_that_learns_of_its_creation_and_removal_at_
 def test_the_waiting_requests_of_a_removed_user_end_and_leave_no_claim() -> None:
     script = secured()
     put(script, N1, "/v1/roles/reader", {"grants": ["read a", "lock", "queue"]})
+    script.run(IN_FORCE_S)
     held = json.loads(script.ask(N1, "POST", "/v1/locks/l", b'{"ttl": "5m"}', JSON).body)
     waiting = [
         script.send(N2, method, target, body, bearer(ANN) | headers)

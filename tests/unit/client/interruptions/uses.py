@@ -74,6 +74,10 @@ async def use_batch(p, own):
 async def use_transactions(p, own):
     async def body(t):
         await t.get(own), await t.get_all(own)
+        await t.scan(prefix=f"{own}/"), await t.count(prefix=f"{own}/")
+        numbers = t.typed(int)
+        numbers.put(own, numbers.decode(numbers.encode(0)))
+        await numbers.update(own, abs), await numbers.get(own), await numbers.scan(prefix=f"{own}/")
         t.put(own, "v"), t.delete(own), t.enqueue(p.kv.queue("once"), own)
 
     await p.kv.transact(body)
