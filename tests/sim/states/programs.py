@@ -392,8 +392,8 @@ EXEMPT = {
     "Client.from_env Client.batch Client.txn Client.watch Client.lock Client.queue Client.typed "
     "Client.namespace Limiter.start": "they make or start objects that have rows",
     "Client.fetch Batch.add Batch.settle Transaction.commit Lock.release": "they send what other rows send",
-    "Transaction.typed TypedTransaction.get TypedTransaction.put TypedTransaction.update TypedTransaction.scan "
-    "TypedTransaction.encode TypedTransaction.decode": "they only convert the values of their transaction",
+    "Transaction.typed TypedTransaction.get TypedTransaction.put TypedTransaction.update "
+    "TypedTransaction.scan TypedTransaction.encode TypedTransaction.decode": "they only convert values",
     "Lock.free": "it only sends `lock_free`",
     "Queue.schedule": "it sends `schedule_put`, and repeats it in the background if the store refuses writes",
     "Client.close Watch.close Live.close Limiter.close NearCache.close Experiments.close Queue.stop "
