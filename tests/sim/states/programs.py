@@ -311,9 +311,11 @@ ROWS = {
     },
     VIEWS: {
         "Transaction.get_all": lambda p: p.within("txn", "get_all", *"abcd"),
+        **methods("Client.get_all", KV, *"abcd"),
+    },
+    VIEWS.but("switched away", DOWN).but("standby", DOWN): {
         "Transaction.scan": lambda p: p.within("txn", "scan", prefix=p.key()),
         "Transaction.count": lambda p: p.within("txn", "count", prefix=p.key()),
-        **methods("Client.get_all", KV, *"abcd"),
     },
     FREES: {
         "Batch.delete": lambda p: p.within("batch", "delete", p.key()),

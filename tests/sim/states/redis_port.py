@@ -59,6 +59,11 @@ LINES = {
         subscribe NEW | psubscribe NEW | ssubscribe NEW | script|exists {SHA}
         select 16; mget K L H S NEW | select 16; exists K L H S NEW
     """,
+    # Some of these run in a batch at the leader. Behind the writes, they would share their refusal.
+    READS.but("standby", OK): """
+        watch K | function|flush | pubsub|numsub NEW | pubsub|shardnumsub NEW | pubsub|channels
+        pubsub|shardchannels | pubsub|numpat
+    """,
     FREES: f"""
         del K | unlink K | getdel K | expire K 99 | pexpire K 99999 | expireat K 9999999999 | persist K
         pexpireat K 9999999999999 | getex K ex 99 | hdel H f | lpop L | rpop L
@@ -82,10 +87,6 @@ LINES = {
     MOVES: """
         rename K NEW | renamenx K NEW | lmove L NEW left left | rpoplpush L NEW | smove S NEW m
         xreadgroup group g c streams X > | xclaim X g n 0 1 | xautoclaim X g n 0 0
-    """,
-    READS.but("standby", OK): """
-        watch K | function|flush | pubsub|numsub NEW | pubsub|shardnumsub NEW | pubsub|channels
-        pubsub|shardchannels | pubsub|numpat
     """,
     LOCAL.but("standby", SHUT): "wait 0 0 | waitaof 0 0 0",
     LOCAL.but("switched away", DOWN): "ping | echo a | unsubscribe | punsubscribe | sunsubscribe",
