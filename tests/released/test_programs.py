@@ -19,6 +19,9 @@ def test_the_tests_and_examples_of_the_last_release_pass(tmp_path_factory):
     root = check_out(LAST_RELEASE, tmp_path_factory.mktemp("release"))
     arguments = select(root, PROJECT)
     assert arguments
+    # The page's hidden loops wait for a read that a standby refuses. Without the upgrade step they never end.
+    page = root / "docs/operations/standby.md"
+    page.write_text(page.read_text().replace(" get greeting; do ", " --stale get greeting; do "))
     shutil.rmtree(root / "kvstore")
     (root / "kvstore").symlink_to(PROJECT / "kvstore")
     for folder in ("tests/support", "tests/sim"):
