@@ -13,9 +13,9 @@ from typing import NamedTuple
 from kvstore.client.transport.session import Session, Ticket
 
 GIVEN_UP_KEYS_MAX = 4096
-GIVEN_UP_S_MAX = 10.0
-"""For how long after the start of a given-up write later ones wait. With the default timeout, all lower
-numbers are finished in half of this time."""
+OVERDUE_S_MAX = 5.0
+"""How long past its deadline a write still holds later ones back. It has ended by then, unless an
+interruption has lost its number, which must not block a key for ever."""
 GIVEN_UP = "an earlier write of the key may still arrive"
 
 
@@ -62,8 +62,8 @@ class WriteOrder:
         earlier = filter(None, map(self.given_up.get, written.keys))
         return GIVEN_UP if any(now < each.until and not each.is_acked for each in earlier) else None
 
-    def give_up(self, written: Written, ticket: Ticket, began_at: float) -> None:
-        entry = GivenUp(began_at + GIVEN_UP_S_MAX, ticket.owner, ticket.sequence)
+    def give_up(self, written: Written, ticket: Ticket) -> None:
+        entry = GivenUp(ticket.owner.deadline + OVERDUE_S_MAX, ticket.owner, ticket.sequence)
         for key in written.keys:
             known = self.given_up.pop(key, entry)
             is_later = known.session is entry.session and known.sequence > entry.sequence
@@ -74,7 +74,7 @@ class WriteOrder:
     def latest(self, written: Written) -> GivenUp | None:
         """Return the given-up write whose session this one must take."""
         earlier = filter(None, map(self.given_up.get, written.keys))
-        return max(earlier, key=lambda each: each.until, default=None)
+        return max(earlier, key=lambda each: (each.until, each.sequence), default=None)
 
     def forget(self, written: Written, followed: GivenUp) -> None:
         """The write has been answered. It has acknowledged `followed`, and the lower numbers with it."""

@@ -10,6 +10,7 @@ This module does no I/O and draws no random numbers: the caller supplies the ses
 """
 
 import json
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -30,7 +31,7 @@ BACKGROUND_S_MAX = 2.0
 class Session:
     """A random name and its sequence numbers."""
 
-    __slots__ = ("_finished", "acked_below", "answered_by", "name", "next_sequence", "shards")
+    __slots__ = ("_finished", "acked_below", "answered_by", "deadline", "name", "next_sequence", "shards")
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -38,6 +39,8 @@ class Session:
         self.acked_below = 1
         """All lower sequence numbers are finished: the client will never send them again."""
         self._finished: set[int] = set()
+        self.deadline = -math.inf
+        """The latest deadline of its writes so far."""
         self.shards: set[int] = set()
         """The shards that are known to keep results of this session."""
         self.answered_by: str | None = None

@@ -132,6 +132,7 @@ async def test_the_next_put_waits_for_the_request_that_a_cancelled_one_shares(ak
     await asyncio.wait([put])
     with pytest.raises(Unavailable, match="may still arrive"):
         await akv.put("a", "done", timeout=0.05)
+    assert akv._driver.core.order.obstacle(op.put("a", "").written, asyncio.get_running_loop().time() + 500)
     delay.release.set()
     await akv.put("a", "done")
     await asyncio.gather(other, return_exceptions=True)
@@ -141,11 +142,13 @@ async def test_the_next_put_waits_for_the_request_that_a_cancelled_one_shares(ak
 
 def test_after_a_given_up_write_only_its_key_waits_for_earlier_writes_and_not_for_ever():
     core = known_core()
-    earlier, given_up = (Script(core, op.put(key, "").as_call()) for key in ("other", "key"))
+    earlier = Script(core, op.put("other", "").as_call(), timeout_s=600)
+    given_up = Script(core, op.put("key", "").as_call())
     given_up._plan.close()
     assert not Script(core, op.put("third", "").as_call()).is_sleeping
     assert Script(core, op.put("key", "").as_call()).is_sleeping
     written = op.put("key", "").written
-    assert core.order.obstacle(written, given_up.now + order.GIVEN_UP_S_MAX) is None
+    assert core.order.obstacle(written, 600) == order.GIVEN_UP
+    assert core.order.obstacle(written, 600 + order.OVERDUE_S_MAX) is None
     earlier._plan.close()
     assert core.order.obstacle(written, given_up.now) is None
