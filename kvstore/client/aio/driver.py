@@ -57,6 +57,8 @@ class Driver(BaseDriver):
         self.open_claims: WeakSet[OpenClaim] = WeakSet()
         """The leases, locks and leaderships to release when the client is closed."""
         self._loop: asyncio.AbstractEventLoop | None = None
+        self.at_next_call: list[Callable[[], None]] = []
+        """Each begins a watch that was made outside of the event loop."""
         self._background = set[asyncio.Task[Any]]()
         self._cancelled_at_close = set[asyncio.Task[None]]()
         self._closing: asyncio.Task[None] | None = None
@@ -90,6 +92,8 @@ class Driver(BaseDriver):
                 "Each test has a loop of its own too, so make it when the application is built, not at "
                 "import, and use a web framework's test client in a `with` block"
             )
+        while self.at_next_call:
+            self.at_next_call.pop()()
         return loop
 
     async def close(self) -> None:

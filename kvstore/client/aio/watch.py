@@ -54,7 +54,8 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
     def _start(self) -> None:
         try:
             self._driver.check_loop()
-        except RuntimeError:  # Outside of the client's event loop, the first read begins the watch, or fails.
+        except RuntimeError:
+            self._driver.at_next_call.append(self._start)
             return
         holds = self._driver.core.order.holds
         task = self._beginning = self._driver.until_closed(self._begin_aside(), "kvstore-watch")
@@ -76,6 +77,8 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
             await self._advance()
 
     async def _join_beginning(self) -> None:
+        if self._driver.at_next_call:
+            self._driver.check_loop()
         if (task := self._beginning) is not None:
             # A forked child lacks its parent's task.
             if task.get_loop() is self._driver.check_loop() and not task.done():

@@ -56,6 +56,24 @@ def test_a_blocking_watch_has_begun_when_it_returns(cluster):
         assert next(changes).value == b"7"
 
 
+@pytest.mark.parametrize("is_read_first", [False, True])
+def test_watches_made_outside_of_the_event_loop_begin_before_the_next_write(cluster, is_read_first):
+    kv = AsyncClient(*cluster.endpoints, timeout=600)
+    watches = kv.watch(key="a"), kv.watch(prefix="a")
+
+    async def main():
+        async with kv:
+            if is_read_first:
+                assert await watches[0].next(0.01) is None
+            await kv.put("a", "1")
+            for each in watches:
+                await each.begin()
+            await kv.put("a", "2")
+            return [(await each.next()).value for each in watches]
+
+    assert asyncio.run(main()) == [b"1", b"1"]
+
+
 async def in_batch(kv):
     async with kv.batch(timeout=0.05) as batch:
         batch.put(b"{a}", ""), batch.put("a", "")
