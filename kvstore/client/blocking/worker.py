@@ -57,8 +57,6 @@ class Worker(BaseWorker["Job"]):
         """The running jobs that have a time limit, each with its deadline."""
         self._late: dict[Slot, tuple[Job, float]] = {}
         """The running jobs that have passed it, each with the time at which it was given back."""
-        self._item_ids: set[int] = set()
-        """The items of the jobs in `_timed` and `_late`."""
         # `Thread.join` is not used, because it cannot safely be repeated after a Ctrl-C.
         self._started, self._ended, self._bell = set[Slot](), set[Slot](), _Bell()
         with self._working(), self._driver.own_pool() as self._pool, self._stop.calling(self._end_waits):
@@ -141,23 +139,19 @@ class Worker(BaseWorker["Job"]):
             with self._lock:
                 self._timed.pop(slot, None)
                 was_late = self._late.pop(slot, None)
-                self._item_ids.discard(job.id)
             if was_late:
                 job._renewer.leave()  # An ordered queue must have the item back before the next take.
 
     def _begin_timed(self, slot: Slot, job: Job, limit_s: float) -> None:
         """An item that always hangs must not take one thread after another. So a delivery fails while an
-        earlier one runs here, unless that returns before it counts as stuck."""
+        earlier one runs here past its time limit, unless that returns before it counts as stuck."""
         while True:
             with self._lock:
-                if job.id not in self._item_ids:
-                    self._item_ids.add(job.id)
+                late_since = [since for late, since in self._late.values() if late.id == job.id]
+                if not late_since:
                     self._timed[slot] = job, now_s() + limit_s
                     return
-                may_return = any(
-                    late.id == job.id and now_s() < since + STUCK_S for late, since in self._late.values()
-                )
-            if not may_return:
+            if now_s() >= min(late_since) + STUCK_S:
                 raise TimeoutError(
                     f"an earlier delivery of the item still runs, in spite of its time limit of {limit_s:g} s"
                 )

@@ -138,6 +138,28 @@ def test_an_item_holds_one_thread_at_most(cluster, monkeypatch, stuck_s, ran):
     assert deliveries == ran
 
 
+def test_an_item_whose_hold_ran_out_within_the_time_limit_runs_again(cluster):
+    deliveries, may_end = [], threading.Event()
+
+    def handle(job):
+        deliveries.append(job.deliveries)
+        if job.deliveries == 1:
+            cluster.advance(1300)
+            may_end.wait()
+
+    with Client(*cluster.endpoints, timeout=60) as kv, ThreadPoolExecutor() as threads:
+        queue = kv.queue("q", ttl=600, retry_after=0, max_deliveries=2)
+        queue.put("slow")
+        working = threads.submit(queue.work, handle, concurrency=2, time_limit=600)
+        try:
+            until(lambda: len(deliveries) == 2 or queue.dead_letters())
+        finally:
+            queue.stop()
+            may_end.set()
+        working.result()
+        assert (deliveries, queue.dead_letters()) == ([1, 2], [])
+
+
 async def test_a_late_coroutine_is_cancelled_and_its_slot_goes_on(cluster):
     async def hang(job):
         if job.deliveries == 3:
