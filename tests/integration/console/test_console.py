@@ -662,6 +662,22 @@ def test_a_lease_and_a_gateway_token_can_be_revoked(page, api):
     shows(page, "billing")
 
 
+def test_a_full_store_still_revokes_a_gateway_token(page, api):
+    def refuse_puts(route):
+        if route.request.post_data_json["ops"][0]["op"] == "put":
+            route.fulfill(json={"results": [{"status": 507, "code": "disk-full", "detail": "full"}]})
+        else:
+            route.fallback()
+
+    put(api, b"_gateway/tokens/" + b"e" * 64, b"no record")
+    page.route("**/v1/batch", refuse_puts)
+    page.goto("#/tokens")
+    page.get_by_role("row").filter(has_text="e" * 16).get_by_role("button", name="Revoke").click()
+    page.get_by_role("dialog").get_by_role("button", name="Revoke").click()
+    expect(page.get_by_role("dialog")).to_contain_text("an import can bring the token back")
+    assert stored(api, b"_gateway/tokens/" + b"e" * 64) is None
+
+
 def test_the_keyboard_is_enough(page, api):
     def tab_to(name):
         for _ in range(30):

@@ -39,10 +39,15 @@ function rowOf(hash, item, { status, value: holder }, refresh) {
       ["Revoke ", id(), holder && [" of ", brief(holder)], "? Gateways reject it within a second."],
       "Revoke",
       async () => {
-        await operate("put", REVOKED + hash, { value: "" });
+        // A full store still accepts deletes, and the token must end in any case.
+        const refusal = await operate("put", REVOKED + hash, { value: "" }).then(
+          () => null,
+          (error) => (error.status === 507 ? error : Promise.reject(error)),
+        );
         await operate("delete", RECORDS + hash);
         await operate("delete", NAMES + hash);
         await refresh();
+        return refusal && h("p", "Revoked. But the store is full, so an import can bring the token back.");
       },
     );
   const link = h("a", { href: address("key", { key: RECORDS + hash }) }, id());

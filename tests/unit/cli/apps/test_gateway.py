@@ -48,7 +48,6 @@ def test_create_names_what_is_wrong_and_writes_nothing(run: Run, cluster: LiveCl
     assert not cluster.keys
 
 
-@pytest.mark.slow
 def forget_revocations(run: Run, cluster: LiveCluster) -> None:
     for key in cluster.keys:
         assert key.startswith(REVOKED.encode())
@@ -66,6 +65,15 @@ def test_an_import_leaves_out_revoked_keys_and_writes_the_others(run: Run) -> No
     assert [each["id"] for each in listed] == [other]
 
 
+def test_a_full_store_still_revokes(run: Run, cluster: LiveCluster) -> None:
+    secret = run("gateway", "token", "create").stdout.strip()
+    cluster.before = lambda seen: problem(507, "disk-full") if seen.method == "PUT" else None
+    revoked = run("gateway", "token", "revoke", hash_of(secret))
+    assert (revoked.exit_code, "an import can bring the token back" in revoked.stderr) == (0, True)
+    assert not cluster.keys
+
+
+@pytest.mark.slow
 def test_tokens_are_listed_revoked_and_taken_in_again(run: Run, cluster: LiveCluster) -> None:
     records = [{"api_key": f"api-key-in-clear-{number}", "allowed_routes": ["/*"]} for number in range(2)]
     assert run("gateway", "token", "import", "-", stdin=json.dumps(records).encode()).exit_code == 0
