@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from kvstore.gateway.config.exposed_paths import bypassed_routes
 from kvstore.gateway.settings import CorsSettings, Settings
 from kvstore.gateway.steps.section_paths import placeholders_of
 from kvstore.rules.patterns import METHODS
@@ -10,6 +11,7 @@ from kvstore.rules.patterns import METHODS
 def likely_mistakes(parsed: Settings) -> Iterator[tuple[str, str]]:
     yield from _unknown_methods("cors", parsed.cors)
     yield from _unfit_slots(parsed)
+    yield from bypassed_routes(parsed)
     for number, route in enumerate(parsed.routes):
         yield from _unknown_methods(f"routes[{number}].cors", route.cors)
     for path, page in parsed.pages.items():

@@ -54,7 +54,8 @@ def test_a_way_around_a_token_is_refused_with_an_example(routes, free, guarded):
     [
         [public("GET /public/*"), protected("/*")],
         [protected("/orders/*"), public("/*")],
-        [protected("/api/*", "/api"), public("/*")],
+        [protected("/api/*", "/api"), public("/*", backend="files")],
+        [protected("/api/*", "/api"), public("/static/*"), public("/")],
         [protected("/a/*", backend="orders"), public("/*", backend="orders")],
         [public("/p/*", "/p", "files"), protected("/*")],
         [public("GET /p/*", "/p"), protected("POST /*")],
@@ -66,4 +67,17 @@ def test_a_way_around_a_token_is_refused_with_an_example(routes, free, guarded):
     ],
 )
 def test_other_public_routes_are_accepted(routes):
-    read(routes)
+    assert not [each for each in read(routes).warnings() if "needs no token" in each]
+
+
+@pytest.mark.parametrize(
+    ("route", "free", "guarded"),
+    [
+        (protected("/api/*", "/api"), "GET /*", "GET /api/*"),
+        (protected("POST /a/{id}", backend="orders"), "POST /orders/a/*", "POST /a/*"),
+    ],
+)
+def test_a_plain_public_route_to_where_a_protected_one_is_rewritten_gets_one_warning(route, free, guarded):
+    [warning] = [each for each in read([route, public("/*")]).warnings() if "needs no token" in each]
+    assert warning.startswith(f"routes[1]: {free!r} needs no token")
+    assert repr(guarded) in warning
