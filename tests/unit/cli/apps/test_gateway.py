@@ -102,6 +102,7 @@ def test_import_takes_all_or_nothing(run: Run, cluster: LiveCluster) -> None:
         ('{"api_key": 1, "api_key": 2}', "'api_key' is given twice"),
         ("[" * 100_000, "nested too deeply"),
         (json.dumps({**good, "allowed_routes": ["PSOT /a"]}), "tokens[0].allowed_routes: 'PSOT /a' cannot"),
+        (json.dumps({**good, "rate_limit": 10.000}), "tokens[0].rate_limit must be a whole number without"),
         ("3", "a list of tokens"),
         ("[3]", "tokens[0]"),
     ):
