@@ -26,7 +26,6 @@ type LocalLimit = Limiter | str
 """A limiter of this process, or its rate, like "100/minute"."""
 
 _FREE: Final = Verdict(True)
-_ADVICE: Final = "pass a function as `%s`"
 _UNNAMED: Final = "it has no name: pass a function as `user` that returns a name, an id, or None if anonymous"
 _BEHIND_A_PROXY: Final = (
     "so it counts by address, and all callers behind the proxy at %s share one limit. Pass "
@@ -159,18 +158,23 @@ class RequestLimiter:
         """Log once for each identity, like "user", that the check lacks and a policy needs."""
         if isinstance(self._limiter, Limiter):
             return
-        for rule in self._limiter._rules():
-            lacking = {name: _ADVICE % name for name in rule.identities & self._not_given}
-            if "user" in rule.identities and facts["user"] == "":
-                lacking["user"] = _UNNAMED
-            elif found.get("user") is _ADDRESS:
-                if "user" in rule.policy.by and is_proxy(facts["ip"], origin.forwarded_for):
-                    lacking["user"] = _BEHIND_A_PROXY % facts["ip"]
-                elif "user" in rule.rate_identities:
-                    lacking["user"] = _ADVICE % "user"
-            for name, advice in lacking.items():
-                if name not in self._warned_of and rule.covers_endpoint(caller(endpoint=origin.endpoint)):
+        is_address = found.get("user") is _ADDRESS
+        unknown = self._not_given | {"user"} if is_address or facts["user"] == "" else self._not_given
+        unknown = unknown - self._warned_of
+        is_shared = is_address and "user" in unknown and is_proxy(facts["ip"], origin.forwarded_for)
+        for rule in self._limiter._rules() if unknown else ():
+            needed = unknown & rule.identities
+            # The address stands in for the user in a count, but chooses no user's rate.
+            if is_address and not is_shared and "user" not in rule.rate_identities:
+                needed.discard("user")
+            if needed and rule.covers_endpoint(caller(endpoint=origin.endpoint)):
+                for name in needed - self._warned_of:
                     self._warned_of.add(name)
+                    advice = f"pass a function as `{name}`"
+                    if name == "user" and facts["user"] == "":
+                        advice = _UNNAMED
+                    elif name == "user" and is_shared and "user" in rule.policy.by:
+                        advice = _BEHIND_A_PROXY % facts["ip"]
                     message = "the policy %s needs the %s of a request, which is not known here: %s"
                     log.warning(message, rule.name, name, advice)
 

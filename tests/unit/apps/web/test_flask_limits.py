@@ -108,6 +108,18 @@ def test_without_a_user_function_policies_by_user_count_addresses(caplog):
         assert statuses("/all", *direct, user=None) == [200] * 3
 
 
+def test_a_request_is_examined_for_a_proxy_once_and_not_for_each_policy(monkeypatch):
+    asked, app = [], flask.Flask(__name__)
+    monkeypatch.setattr("kvstore.apps.web.request_limiter.is_proxy", lambda *given: asked.append(given))
+    with LiveCluster(1) as cluster, Client(*cluster.endpoints) as kv:
+        for name in "abc":
+            cluster.put_policy(name, {"by": "user", "rate": "9/hour"})
+        limiter = Limiter(kv)
+        until(lambda: limiter.check() and len(limiter._rules()) == 3)
+        app.get("/")(limit_flask(limiter)(lambda: "hello"))
+        assert (app.test_client().get("/").status_code, len(asked)) == (200, 1)
+
+
 def test_a_limit_above_the_route_fails_but_a_view_may_be_routed_with_and_without_one():
     app = flask.Flask(__name__)
     app.testing = True
