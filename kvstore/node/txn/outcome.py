@@ -8,6 +8,14 @@ from kvstore.store.txn.ops import TxnResult
 from kvstore.types import ShardId
 
 
+class InWay(NamedTuple):
+    """A key or a range whose compare is false. A range may share its name with a key or another range."""
+
+    key: bytes
+    range_index: int | None = None
+    """The index in `TxnPlan.ranges`, or None for a single key."""
+
+
 class CommittedTxn(NamedTuple):
     """A committed transaction. `results` has the result of each op of the branch that ran, in order."""
 
@@ -17,8 +25,8 @@ class CommittedTxn(NamedTuple):
     clocks: Mapping[ShardId, int]
     """The clock of each shard that has answered, in ms."""
     replayed: bool = False
-    failed: Sequence[bytes] = ()
-    """Keys whose compares are known to be false. There may be more."""
+    failed: Sequence[InWay] = ()
+    """What is known to be in the way. There may be more."""
     as_of: Mapping[ShardId, int] | None = None
     """For a read outside the log: revisions that the shards had passed at the moment which it shows."""
 

@@ -20,7 +20,7 @@ from kvstore import levels
 from kvstore.base.runtime.promises import gather
 from kvstore.errors import Fatal, KvError
 from kvstore.node.replication.routing.router import Router
-from kvstore.node.txn.outcome import CommittedTxn, joined
+from kvstore.node.txn.outcome import CommittedTxn, InWay, joined
 from kvstore.node.txn.plan import TxnPart, TxnPlan
 from kvstore.reserved import is_queue_key
 from kvstore.store.kv.ops import Item
@@ -127,7 +127,7 @@ class UnloggedTxns:
             revisions[shard], clocks[shard] = found.revision, answer.clock_ms
             is_unchanged &= found.is_unchanged
         self.note(revisions)
-        failed_ranges = [plan.ranges[position].key for position in false_counts(tallies)] if tallies else []
+        failed_ranges = [InWay(plan.ranges[at].key, at) for at in false_counts(tallies)] if tallies else []
         return _Look(items, failed_ranges, revisions, clocks, is_unchanged)
 
     # ---- commits that cannot succeed -------------------------------------------------------------
@@ -167,11 +167,12 @@ class UnloggedTxns:
                         return True
         return False
 
-    async def failed_keys(self, plan: TxnPlan, deadline: float) -> Sequence[bytes]:
+    async def failed_keys(self, plan: TxnPlan, deadline: float) -> Sequence[InWay]:
         """Find keys that were in the way of a plan whose compares have failed in the log."""
         if not self._is_allowed or plan.counts[False]:
             return ()
-        compared = {compare.key for part in plan.parts.values() for compare in part.compares}
+        compared = {InWay(compare.key) for part in plan.parts.values() for compare in part.key_compares}
+        compared.update(InWay(compare.key, at) for at, compare in enumerate(plan.ranges))
         if len(compared) == 1:
             return [*compared]
         if plan.ranges:
@@ -182,7 +183,7 @@ class UnloggedTxns:
         wanted = {shard: _wanted_revisions(part) for shard, part in plan.parts.items()}
         queries = {shard: Overtaken(each, None) for shard, each in wanted.items() if each}
         failed, _ = await self._ask(queries, deadline)
-        return failed
+        return [*map(InWay, failed)]
 
     def _refutations(self, plan: TxnPlan, identity: RequestIdentity | None) -> dict[ShardId, Overtaken]:
         # The loss of a job is reported even if the compares fail.
@@ -222,7 +223,7 @@ class UnloggedTxns:
         known = {
             shard: each for shard, each in self._passed(plan).items() if each or self._router.local(shard)
         }
-        return CommittedTxn(False, [], known, clocks, failed=failed)
+        return CommittedTxn(False, [], known, clocks, failed=[*map(InWay, failed)])
 
 
 class _Spoiled:
@@ -233,8 +234,7 @@ class _Look(NamedTuple):
     """What the shards have answered in a round."""
 
     items: dict[bytes, Packed | None]
-    failed_ranges: list[bytes]
-    """The names of the ranges whose compares are false."""
+    failed_ranges: list[InWay]
     revisions: dict[ShardId, int]
     clocks: dict[ShardId, int]
     is_unchanged: bool
@@ -248,15 +248,17 @@ def _query_of(part: TxnPart, since: int | None) -> ReadKeys:
     return ReadKeys([*whole], bare, since, ranges)
 
 
-def _failed_among(plan: TxnPlan, items: Mapping[bytes, Packed | None]) -> tuple[list[bytes], list[bytes]]:
+def _failed_among(plan: TxnPlan, items: Mapping[bytes, Packed | None]) -> tuple[list[InWay], list[bytes]]:
     """The single keys whose compares are false, and those whose compares are undefined."""
-    failed: list[bytes] = []
+    failed: list[InWay] = []
     undefined: list[bytes] = []
     for part in plan.parts.values():
         for key, *test in part.key_compares:
             holds = holds_for(None if (item := items[key]) is None else Item(*item), *test)
-            if not holds:
-                (undefined if holds is None else failed).append(key)
+            if holds is None:
+                undefined.append(key)
+            elif not holds:
+                failed.append(InWay(key))
     return failed, undefined
 
 

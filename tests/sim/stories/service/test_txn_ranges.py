@@ -51,6 +51,18 @@ def test_the_counts_of_all_shards_add_up() -> None:
     bank.settle(3.0)
 
 
+@pytest.mark.parametrize("then", [[], [incr("n", 1)]])
+def test_failed_tells_a_range_from_a_key_or_range_of_the_same_name(then: list[dict[str, Any]]) -> None:
+    bank = Bank()
+    answer_of(bank, bank.send(N1, [put("seat/", ""), put("seat/b", "")]))
+    for compares in (
+        [count(eq=2), {"key": "seat/", "version": {"eq": 7}}],
+        [{"key": "seat/", "version": {"eq": 1}}, count(eq=7)],
+        [count(eq=2), count(eq=2) | {"end": "seat/a"}],
+    ):
+        assert answer_of(bank, bank.send(N1, then, compares))["failed"] == [1], compares
+
+
 def test_a_key_that_moves_between_the_queries_of_a_round_is_counted_once() -> None:
     bank = Bank()
     here, there = seats(bank, 0, 1)
