@@ -418,6 +418,9 @@ class StubCluster:
     def is_standby(self) -> bool:
         return False
 
+    def knows_a_data_shard(self) -> bool:
+        return True
+
     def standby(self) -> None:
         return None
 

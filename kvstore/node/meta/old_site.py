@@ -22,12 +22,6 @@ class OnStandby(NotReady):
     """Callers see `not-ready` too."""
 
 
-def standby_refusal(way: str) -> OnStandby:
-    """`way` says how the port's callers ask for stale data."""
-    detail = f"this cluster is a standby, so its data may be old. To read it anyway, {way}"
-    return OnStandby(detail, reason="standby")
-
-
 def refusal(successor: str) -> SwitchedAway:
     detail = f"a switchover has replaced this cluster by {successor}, so its data is old"
     return SwitchedAway(detail, reason="switched-away")

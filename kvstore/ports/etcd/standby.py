@@ -3,19 +3,19 @@
 from collections.abc import Iterator
 from typing import Final
 
-from kvstore.node.meta.old_site import standby_refusal
 from kvstore.ports.etcd.api.messages import Message
 from kvstore.ports.etcd.call import EtcdCall
+from kvstore.service.backend import Backend
 
 _ONLY_READ: Final = frozenset({"Watch", "Observe", "Leader", "LeaseTimeToLive", "LeaseLeases"})
 _HEALTH_KEY: Final = b"health"
 """`etcdctl endpoint health` gets this key, and ignores its value."""
 
 
-def check(call: EtcdCall, request: Message | None) -> None:
+def check(backend: Backend, call: EtcdCall, request: Message | None) -> None:
     """Raises NotReady for such a call. Writes pass, because their shard refuses them."""
     if not call.wants_stale and _needs_current_data(call.method.name, request):
-        raise standby_refusal("make the read serializable, or send the metadata `kv-stale: 1`")
+        raise backend.standby_refusal("make the read serializable, or send the metadata `kv-stale: 1`")
 
 
 def _needs_current_data(name: str, request: Message | None) -> bool:

@@ -2,7 +2,6 @@
 
 from typing import Final
 
-from kvstore.node.meta.old_site import standby_refusal
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import JOIN, PUBLIC, Route
 from kvstore.rules.access.grants import ADMIN, BACKUP
@@ -21,7 +20,7 @@ def check(route: Route, exchange: Exchange) -> None:
     """Raises NotReady if the request could mislead its caller with old data."""
     backend = exchange.service.backend
     if not backend.old_site.successor:
-        if backend.view.is_standby() and _reads(route, exchange):
+        if backend.may_be_standby() and _reads(route, exchange):
             check_standby_read(exchange)
     elif _reads(route, exchange):
         waits = route.name == "watch" or "wait" in exchange.query
@@ -31,7 +30,7 @@ def check(route: Route, exchange: Exchange) -> None:
 
 def check_standby_read(exchange: Exchange) -> None:
     if not _asks_for_stale(exchange):
-        raise standby_refusal(_WAYS)
+        raise exchange.service.backend.standby_refusal(_WAYS)
 
 
 def _reads(route: Route, exchange: Exchange) -> bool:

@@ -52,7 +52,7 @@ class Standby(RedisScript):
 
     def wants_stale(self, name: NodeId = N1) -> bool:
         process = self.cluster.processes.get(name)
-        return self.asks_for_stale and bool(process and process.api.service.backend.view.is_standby())
+        return self.asks_for_stale and bool(process and process.api.service.backend.may_be_standby())
 
     def send(
         self, name: NodeId, method: str, target: str, body: bytes = b"", headers: dict[str, str] | None = None

@@ -3,7 +3,6 @@ also sends them away: they look for another server after a closed connection, bu
 
 from typing import TYPE_CHECKING, Final
 
-from kvstore.node.meta.old_site import standby_refusal
 from kvstore.ports.redis.engine.database import READ_ONLY
 from kvstore.ports.redis.engine.replies import CommandError
 from kvstore.ports.redis.engine.table import Command
@@ -30,7 +29,8 @@ def check(connection: Connection, command: Command) -> None:
     elif connection.labels["name"] != STALE_READS and (
         "readonly" in command.flags or command.name in _SUBSCRIBING
     ):
-        raise CommandError(f"MASTERDOWN {standby_refusal('send CLIENT SETNAME stale-reads').detail}")
+        refusal = connection.port.backend.standby_refusal("send CLIENT SETNAME stale-reads")
+        raise CommandError(f"MASTERDOWN {refusal.detail}")
 
 
 def _check_replaced(connection: Connection, command: Command) -> None:

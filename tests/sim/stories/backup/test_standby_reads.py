@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvstore.backup_format.changes import Records
 from kvstore.errors import KvError
 from kvstore.ports.etcd.api.status import UNAVAILABLE
 from kvstore.ports.etcd.transport.monitoring import health
@@ -78,6 +79,26 @@ def test_a_promotion_ends_the_refusals_at_once_at_every_node():
     reads = [standby.send(name, "GET", "/v1/kv/k0") for name in standby.cluster.processes]
     standby.run(0.5)
     assert [each.status for each in reads] == [200] * 4
+
+
+@pytest.mark.parametrize("is_promoted", [False, True])
+def test_a_started_node_without_data_serves_no_default_read_before_it_knows_its_site(is_promoted):
+    standby = Standby(nodes=4, shards=1)
+    standby.asks_for_stale = False
+    standby.claim()
+    standby.feed(all_at("1"), Records([]), cut(1))
+    if is_promoted:
+        standby.promote()
+    standby.run(3.0)
+    [name] = (each for each in standby.cluster.processes if 0 not in standby.process(each).node.host.replicas)
+    standby.kill(name)
+    standby.restart(name)
+    early = [standby.send(name, "GET", target) for target in ("/v1/kv/k0", "/v1/watch?key=k0")]
+    standby.run(2.0)
+    assert [each.status for each in early] == [503, 503]
+    # Clients stay with a node that calls itself a standby, and leave one that is only not ready.
+    assert not any("reason" in content_of(each.response) for each in early)
+    assert standby.get(name, "k0").status == (200 if is_promoted else 503)
 
 
 def test_the_route_promotes_only_once_the_sources_changes_have_stopped():
