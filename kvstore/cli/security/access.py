@@ -14,7 +14,16 @@ from kvstore.cli.arguments import content_of
 from kvstore.cli.command import LazyGroup, require_unix, warn_unused
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.errors import Denied, KvError, NotApplied, NotFound, OutcomeUnknown, Unauthenticated, Unavailable
+from kvstore.errors import (
+    Conflict,
+    Denied,
+    KvError,
+    NotApplied,
+    NotFound,
+    OutcomeUnknown,
+    Unauthenticated,
+    Unavailable,
+)
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -250,19 +259,32 @@ def add(settings: Settings, name: str, roles: tuple[str, ...]) -> None:
     """
     token, hashes = new_token(name)
     with settings.client() as client:
-        with suppress(NotFound):
-            held = client.fetch("GET", _path("users", name))["roles"]
-            if set(held) != set(roles):
-                raise Failure(
-                    f"the user {name} exists with other roles ({', '.join(held) or 'none'}): choose another "
-                    "name, or run `kvctl user set` to change the roles of all its tokens, or `kvctl user "
-                    "token` for a new token",
-                    exit_codes.CHECK_FAILED,
-                )
-        made = client.fetch("PUT", _path("users", name), {"roles": list(roles), "tokens": hashes})
+        made = _add(client, name, roles, hashes)
     _print_token(settings, token, hashes)
     if made.get("certificates") == []:
         settings.hint(f"{name} accepts no certificate until you run: kvctl user admit {name} FILE")
+
+
+def _add(client: Client, name: str, roles: tuple[str, ...], hashes: dict[str, str]) -> Any:
+    """Create the user, or add the tokens to one that has these roles. No user's roles are ever replaced."""
+    from kvstore.client import api_calls
+
+    path = _path("users", name)
+    try:
+        found = client.fetch("GET", path)
+    except NotFound:
+        put = api_calls.fetch("PUT", path, {"roles": list(roles), "tokens": hashes})
+        with suppress(Conflict):
+            return client._driver.call(put._replace(headers=(*put.headers, ("If-None-Match", "*"))), None)
+        found = client.fetch("GET", path)
+    if set(found["roles"]) != set(roles):
+        raise Failure(
+            f"the user {name} exists with other roles ({', '.join(found['roles']) or 'none'}): choose "
+            "another name, or run `kvctl user set` to change the roles of all its tokens, or `kvctl user "
+            "token` for a new token",
+            exit_codes.CHECK_FAILED,
+        )
+    return client.fetch("POST", path, {"tokens": hashes})
 
 
 @user.command("set", is_write=True, short_help="Replace the roles of a user.")

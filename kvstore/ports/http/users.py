@@ -118,16 +118,20 @@ async def user(exchange: Exchange, name: str) -> None:
 @routes.add(
     "PUT",
     _USER,
+    headers=("If-None-Match",),
     body=SetUser,
     answers={200: ("", User)},
-    errors=(404, 409, 413, 415, *_ERRORS),
+    errors=(404, 409, 412, 413, 415, *_ERRORS),
     audit="user set",
 )
 async def user_put(exchange: Exchange, name: str) -> None:
     """Create a user, or replace its roles. All nodes enforce the change within a second."""
     name = api.path_text(name, "the user")
     body = exchange.body(SetUser, 'an object with "roles", a list of names, and maybe "tokens"')
-    exchange.reply(await exchange.service.accounts.put_user(exchange, name, body.roles, body.tokens))
+    headers, accounts = exchange.request.headers, exchange.service.accounts
+    if if_absent := "If-None-Match" in headers:
+        api.require_absent(api.all_lines(headers, "If-None-Match"))
+    exchange.reply(await accounts.put_user(exchange, name, body.roles, body.tokens, if_absent=if_absent))
     exchange.act.note(roles=body.roles, tokens=sorted(body.tokens))
 
 

@@ -32,6 +32,24 @@ def test_add_refuses_a_taken_name_with_other_roles_and_set_changes_them(run):
     assert run("user", "set", "nobody", "--role", "payroll").exit_code == 3
 
 
+@pytest.mark.parametrize(("role", "exit_code", "token_count"), [("payroll", 7, 1), ("shop", 0, 2)])
+def test_add_changes_no_user_that_was_added_since_it_looked(run, monkeypatch, role, exit_code, token_count):
+    for each in ("shop", "payroll"):
+        run("role", "set", each, f"read {each}/")
+    fetch = Client.fetch
+
+    def overtaken(client, *arguments):
+        monkeypatch.setattr(Client, "fetch", fetch)
+        try:
+            return fetch(client, *arguments)
+        finally:
+            fetch(client, "PUT", "/v1/users/app", {"roles": ["shop"], "tokens": {"app.1": "0" * 64}})
+
+    monkeypatch.setattr(Client, "fetch", overtaken)
+    assert run("user", "add", "app", "--role", role).exit_code == exit_code
+    assert (user(run, "app")["roles"], len(user(run, "app")["tokens"])) == (["shop"], token_count)
+
+
 def test_rm_names_the_roles_and_tokens_that_stay(run, monkeypatch):
     run("role", "set", "shared", "limit")
     early = run("user", "add", "early", "--role", "shared").stdout
