@@ -230,8 +230,12 @@ def test_backups_and_mirrors_work_if_one_side_is_not_upgraded(
         with Client(source.cluster.client["n1"], token=token, timeout=60) as kv:
             kv.delete("deleted")
         source.cluster.wait_until(lambda: standby.peek("deleted").status == 404, 120, "no cut is applied")
+        with standby.start_kvctl("cluster", "promote") as refused:
+            _, errors = refused.communicate()
+        way = "the kvctl of its own release" if old == "target" else "changes still arrive"
+        assert (refused.returncode, way in errors) == (7, True), errors
         mirror.kill()
-        standby.kvctl("cluster", "promote")
+        Site(standby.cluster, release if old == "target" else code["kvctl"]).kvctl("cluster", "promote")
         contents.check(standby, notes | {"is_standby": True}, is_copy=True)
 
 

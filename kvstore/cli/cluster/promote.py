@@ -7,13 +7,14 @@ from typing import Any
 import click
 
 from kvstore.backup import switchover
-from kvstore.cli import output
+from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command
-from kvstore.cli.failures import of_error
+from kvstore.cli.failures import Failure, of_error
 from kvstore.cli.global_settings import Settings
 from kvstore.client.transport import codec
 from kvstore.client.transport.plan import ApiCall, Kind
-from kvstore.errors import OutcomeUnknown, ReadTimeout, Unavailable
+from kvstore.errors import InvalidArgument, OutcomeUnknown, ReadTimeout, Unavailable
+from kvstore.service.backup.promotion_check import PromotionCheck
 
 STEP_S = 30.0
 
@@ -41,7 +42,16 @@ def promote(settings: Settings) -> None:
             return driver.call(ApiCall(Kind.REPEATABLE, method, target, codec.content), timeout_s)
 
         try:
-            found = switchover.promote(ask)
+            # A node that cannot check the source refuses this `after`, where it would otherwise promote.
+            found = switchover.promote(ask, PromotionCheck().text())
+        except InvalidArgument as error:
+            if error.fields.get("parameter") != "after":
+                raise
+            raise Failure(
+                "a node of this standby is too old to check that the source has stopped; nothing was changed",
+                exit_codes.CHECK_FAILED,
+                "promote the standby with the kvctl of its own release",
+            ) from error
         except (OutcomeUnknown, ReadTimeout, Unavailable) as error:
             failure = of_error(error)
             failure.next_step = "repeat `kvctl cluster promote` once every shard has a leader"
