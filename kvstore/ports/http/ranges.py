@@ -25,7 +25,9 @@ _RANGE: Final = (
     Parameter("end", "bytes", "First key that is not included."),
 )
 _OF_RANGES: Final = ("prefix", "start", "end", "after", "order")
-_EVERY_KEY: Final = "to delete every key, give only start=%00"
+_EVERY_KEY: Final = (
+    "to delete every key, give only start=%00, or use `kvctl del --all` or `delete_all()` of 0.11 or later"
+)
 
 _encode_line = msgspec.json.Encoder().encode
 

@@ -112,7 +112,9 @@ def test_range_is_what_prefix_start_and_end_have_in_common(query: str, expected:
 def test_an_unset_variable_does_not_widen_a_range_delete(query: str) -> None:
     node = filled()
     reply = node.ask("DELETE", f"/v1/kv?{query}&confirm=*")
-    assert "is empty" in node.problem(reply, 400, "invalid-argument")["detail"]
+    detail = node.problem(reply, 400, "invalid-argument")["detail"]
+    assert "is empty" in detail
+    assert "kvctl del --all" in detail, "an older kvctl sends an empty prefix, and shows this text"
     assert node.ask("GET", "/v1/kv?count_only=1").content["count"] == 100
 
 
