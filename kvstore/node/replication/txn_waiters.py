@@ -34,7 +34,7 @@ CALLS_MAX: Final = 4096
 BYTES_MAX: Final = 16 << 20
 """Bounds on the blocked calls of one replica. Further calls fail with `overloaded`."""
 EXPIRY_WAIT_S: Final = 0.25
-"""How long expiry waits for a locked range, because the shard's other deadlines wait too."""
+"""After waiting this long for a locked range, expiry goes on without that key, for the sake of all others."""
 EARLY_S: Final = 0.1
 """A forwarded call fails this long before its deadline, so that the reply still arrives in time."""
 
@@ -94,7 +94,7 @@ class TxnWaiters:
         self._starving: list[_HeldWrite] = []
         """The writes other than prepares that have been blocked again after they were freed."""
         self._leaves_at: dict[WriteCall, float] = {}
-        """For each waiting prepare or expiry, the time by which it must be at the front of the line."""
+        """For each waiting prepare or expiry, the time at which it gives up its place in the line."""
         self._byte_count = 0
         self._releases_seen = -1
         self.met_seen = 0
@@ -218,14 +218,14 @@ class TxnWaiters:
     def _shed(self, now: float) -> None:
         known, self._leaves_at = self._leaves_at, {}
         ahead = _Claims()
-        for held in self._writes:
+        for place, held in enumerate(self._writes):
             call = held.call
             if call.done is None:
                 continue
             if held.is_expiry:
                 self._leaves_at[call] = known.get(call, now + EXPIRY_WAIT_S)
                 if now >= self._leaves_at[call]:
-                    call.fail(TxnConflict("a transaction holds the range of an expired key"))
+                    self._writes[place] = held._replace(needs=Needs(set(), set(), []))
                     continue
             elif held.is_prepare:
                 leaves_at = self._leaves_at[call] = known.get(call, (now + call.deadline) / 2)

@@ -10,6 +10,7 @@ import pytest
 from kvstore import levels
 from kvstore.errors import NotApplied
 from kvstore.store import commands
+from kvstore.store.machine import Machine
 from kvstore.store.txn.ops import COUNT, Prepare
 from tests.sim.stages.bank import Bank, get, incr, put
 from tests.sim.stages.rivals import rivals_in, started
@@ -151,14 +152,38 @@ def test_a_stuck_range_does_not_stop_other_keys_from_expiring() -> None:
     script, other = bank.script, bank.key_in(1, "other")
     keys = {bank.key_in(1, "seat/"): "100ms", other: "500ms"}
     answer_of(bank, bank.send(N2, [put(key, "") | {"ttl": ttl} for key, ttl in keys.items()]))
-    machine = script.process(N2).node.host.replicas[1].machine
-    far_ms = machine.clock_ms + 50_000
-    counted = [b"seat/", COUNT, 0, [0, [[b"seat/", b"seat0"]], 1]]
-    stuck = Prepare(b"t", far_ms, [(1, far_ms), (99, far_ms)], [counted], [], [], None, False)
-    script.process(N2).node.router.write(1, commands.encode(None, [stuck]), True, math.inf)
+    machine = lock_seats(bank)
     script.run(1.5)
     assert machine.intents.spans
     assert [bool(machine.head(b"h" + key.encode())) for key in keys] == [True, False]
+
+
+@pytest.mark.slow
+def test_a_stuck_range_does_not_stop_other_leases_from_ending() -> None:
+    bank = Bank()
+    script, leases = bank.script, {}
+    for key in (bank.key_in(1, "seat/"), bank.key_in(1, "other")):
+        leases[key] = msgspec.json.decode(script.ask(N1, "POST", "/v1/leases", b'{"ttl":"9s"}').body)["lease"]
+        answer_of(bank, bank.send(N2, [put(key, "") | {"lease": leases[key]}]))
+    machine = lock_seats(bank)
+    for lease in leases.values():
+        script.run(0.1)
+        revoke = script.send(N1, "DELETE", f"/v1/leases/{lease}")
+    script.run(0.7)
+    assert machine.intents.spans
+    assert [bool(machine.head(b"h" + key.encode())) for key in leases] == [True, False]
+    assert revoke.status == 200
+
+
+def lock_seats(bank: Bank) -> Machine:
+    """Prepares a count in shard 1 whose other shard never answers."""
+    node = bank.script.process(N2).node
+    machine = node.host.replicas[1].machine
+    far_ms = machine.clock_ms + 50_000
+    counted = [b"seat/", COUNT, 0, [0, [[b"seat/", b"seat0"]], 1]]
+    stuck = Prepare(b"t", far_ms, [(1, far_ms), (99, far_ms)], [counted], [], [], None, False)
+    node.router.write(1, commands.encode(None, [stuck]), True, math.inf)
+    return machine
 
 
 @pytest.mark.slow
