@@ -278,7 +278,7 @@ class QuotaExceeded(NotApplied):
 
 
 class OutcomeUnknown(KvError):
-    """The write may have happened. Read the key back, or retry with the same session and sequence number."""
+    """The write may have happened. Only a retry with the same identity can tell, and a read cannot."""
 
     code, http_status, title = "outcome-unknown", 504, "Outcome unknown"
 

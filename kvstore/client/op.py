@@ -18,7 +18,7 @@ from kvstore.client.transport import codec
 from kvstore.client.transport.codec import Garbled
 from kvstore.client.transport.order import Written
 from kvstore.client.transport.plan import ApiCall, Kind
-from kvstore.errors import InvalidArgument, KvError, RevisionInFuture
+from kvstore.errors import InvalidArgument, KvError, OutcomeUnknown, RevisionInFuture
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -146,7 +146,10 @@ class Operation[T]:
             raise Garbled("a result that is not an object")
         status = codec.integer(fields, "status")
         if status < 400:
-            return self.result(fields, replayed=replayed)
+            try:
+                return self.result(fields, replayed=replayed)
+            except OutcomeUnknown as error:
+                return error
         if status == 404 and not self.is_write:
             return self._missed(fields)
         return codec.from_fields(fields, status, is_write=self.is_write)
@@ -157,12 +160,12 @@ class Operation[T]:
 
     def result(self, fields: dict[str, Any], *, replayed: bool = False) -> Any:
         if not self.is_write:
-            return codec.item(fields, self.key, content_type=codec.OCTETS)
+            return codec.item(_with_value(fields), self.key, content_type=codec.OCTETS)
         if self.name == "incr":
             value = codec.integer(fields, "value")
             return _results().IncrResult(value, codec.integer(fields, "revision"), replayed)
         before = fields.get("prev")
-        prev = codec.item(before, self.key) if isinstance(before, dict) else None
+        prev = codec.item(_with_value(before), self.key) if isinstance(before, dict) else None
         if self.name == "put":
             revision, version = codec.integer(fields, "revision"), codec.integer(fields, "version")
             return _results().PutResult(revision, version, bool(fields.get("created")), prev, replayed)
@@ -301,6 +304,16 @@ def check(operation: Any) -> None:
     """Raise TypeError unless `operation` was created by a function of this module."""
     if not isinstance(operation, Operation):
         raise TypeError(f"expected what op.put(…) and its like make, not {type(operation).__name__}")
+
+
+def _with_value(item: dict[str, Any]) -> dict[str, Any]:
+    """A shard keeps a large result for retries without its values, which must not be taken for empty."""
+    if "value" not in item and "value_b64" not in item:
+        raise OutcomeUnknown(
+            "the request was applied, but its answer was lost, and the values that it read were too large to "
+            "be kept for a retry"
+        )
+    return item
 
 
 @cache
