@@ -68,7 +68,7 @@ def _schema() -> Schema:
     }
 
 
-def _kept_off(name: str, stored: Document, wanted: Document) -> Document:
+def kept_off(name: str, stored: Document, wanted: Document) -> Document:
     """A deployment that applies its file again must not undo `kvctl experiment off`."""
     if stored.get("enabled") is not False or wanted.get("enabled") is False:
         return wanted
@@ -85,7 +85,7 @@ _EXPERIMENTS = Documents(
     ("variants",),
     _check_new,
     ("force",),
-    _kept_off,
+    kept_off,
 )
 _EXPERIMENTS.add_commands(
     experiment,

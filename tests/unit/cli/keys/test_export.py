@@ -200,3 +200,27 @@ def test_half_a_character_costs_only_its_line(run: Run, cluster: LiveCluster, fi
     stale = {"key": "b", "value": "2", "staleness_ms": 3}
     done = run("import", stdin=lines({"key": "a", "value": "1", **field}, stale))
     assert (done.exit_code, done.stderr[:8], set(cluster.keys)) == (1, "line 1: ", {b"b"})
+
+
+def test_an_import_undoes_neither_a_switch_nor_a_revocation(run: Run, cluster: LiveCluster) -> None:
+    def token_ids() -> list[str]:
+        return [
+            each["id"] for each in json.loads(run("gateway", "token", "ls", "-o", "json").stdout)["tokens"]
+        ]
+
+    for name in ("harmful", "good"):
+        cluster.ask("PUT", f"/v1/experiments/{name}", {"enabled": True})
+        run("gateway", "token", "create")
+    taken, (leaked, other) = run("export").stdout_bytes, token_ids()
+    run("del", "--prefix", "_gateway/", "--yes")
+    assert run("import", stdin=taken).exit_code == 0
+    run("experiment", "off", "harmful")
+    assert run("gateway", "token", "revoke", leaked).exit_code == 0
+    done = run("import", stdin=taken)
+    assert (done.exit_code, "stays off" in done.stderr, f"{leaked} was revoked" in done.stderr) == (
+        0,
+        True,
+        True,
+    )
+    stored = cluster.ask("GET", "/v1/experiments")["experiments"]
+    assert (stored["harmful"]["enabled"], stored["good"]["enabled"], token_ids()) == (False, True, [other])
