@@ -2,6 +2,7 @@
 
 import operator
 import re
+from calendar import timegm
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +25,12 @@ type Convert = Callable[[Condition, Any], Any]
 PLAIN: Final = str | int | float
 COLLECTION: Final = list | tuple | set | frozenset
 _NUMBER: Final = re.compile(r"[-+]?[0-9]{1,100}(\.[0-9]{1,100})?")
+_TIME: Final = re.compile(
+    r"([1-9]\d{3})-(0[1-9]|1[0-2])-(\d\d)"
+    r"(?:[Tt ](\d\d):(\d\d)(?::(\d\d(?:\.\d{1,9})?))?(?:[Zz]|([-+]\d\d):?(\d\d)?)?)?",
+    re.ASCII,
+)
+_DAY_S: Final = 86_400
 _BOOLEANS: Final = {"true": True, "True": True, "false": False, "False": False}
 
 
@@ -94,14 +101,18 @@ def _in_either_form(ready: Callable[[Any], Meets]) -> Callable[[Any], Meets]:
 
 
 def _ordered(compare: Callable[[Any, Any], bool]) -> Callable[[Any], Meets]:
-    """Two texts are compared as text. Beside a number, a text counts as the number that it spells. Any other
-    value fails the condition."""
+    """Two texts are compared as times if both spell one, and else as text. Beside a number, a text counts as
+    the number that it spells. Any other value fails the condition."""
 
     def ready(wanted: Any) -> Meets:
         bound = spelt_by(wanted) if isinstance(wanted, str) else wanted
+        bound_s = _seconds_of(wanted) if isinstance(wanted, str) else None
 
         def meets(found: Any) -> bool:
             if isinstance(found, str):
+                if bound_s is not None and (found_s := _seconds_of(found)) is not None:
+                    is_whole_day = ":" not in wanted
+                    return compare(found_s - found_s % _DAY_S if is_whole_day else found_s, bound_s)
                 if isinstance(wanted, str):
                     return compare(found, wanted)
                 found = spelt_by(found)
@@ -110,6 +121,15 @@ def _ordered(compare: Callable[[Any, Any], bool]) -> Callable[[Any], Meets]:
         return meets
 
     return ready
+
+
+def _seconds_of(text: str) -> float | None:
+    """The time that a text spells, in seconds since 1970. A date means its start, and no zone UTC."""
+    if (found := _TIME.fullmatch(text)) is None:
+        return None
+    *date_and_time, seconds, zone_hours, zone_minutes = found.groups("0")
+    zone_s = int(zone_hours) * 3600 + int(zone_minutes) * (-60 if zone_hours[0] == "-" else 60)
+    return timegm((*map(int, date_and_time), 0)) + float(seconds) - zone_s
 
 
 def _as_versions(compare: Callable[[Any, Any], bool]) -> Callable[[Any], Meets]:

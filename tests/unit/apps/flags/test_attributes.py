@@ -108,10 +108,10 @@ def test_other_text_equals_no_number_but_not_silently(meets, caplog, written, gi
         (UUID(int=0xAB), UUID(int=0xAB).hex, 0),
         (UUID(int=0xAB), str(UUID(int=0xAC)).upper(), -1),
         (date(2027, 1, 31), "2027-13-45", -1),
-        ("2027-01-31T01:00:00", "2027-01-31 10:00:00", 1),
+        ("2027-01-31T01:00:00", "2027-01-31 10:00:00", -1),
     ],
 )
-def test_a_date_or_uuid_is_compared_by_value_and_text_as_text(meets, given, written, sign):
+def test_a_date_or_uuid_is_compared_by_value(meets, given, written, sign):
     expected = {"lt": sign < 0, "le": sign <= 0, "gt": sign > 0, "ge": sign >= 0, "eq": not sign}
     assert {each: meets({each: written}, given) for each in expected} == expected
     assert meets({"in": ["x", written]}, given) == meets({"contains": written}, [given]) == (not sign)

@@ -95,3 +95,22 @@ def test_curly_quotes_around_a_forced_user_or_an_attribute_are_a_likely_mistake(
     forced, attribute = likely_mistakes(parse_definition(given))
     assert "force.on: '\u201cann\u201d' has curly quotes" in forced
     assert "'\u201cplan\u201d' has curly quotes" in attribute
+
+
+@pytest.mark.parametrize(
+    ("given", "written", "sign"),
+    [
+        ("2027-01-31T10:00:00Z", "2027-01-31", 0),
+        ("2027-02-01T01:00+02:00", "2027-01-31", 0),
+        ("2027-01-31T23:00-02:00", "2027-01-31", 1),
+        ("2027-01-31T09:00:00Z", "2027-01-31 10:00", -1),
+        ("2027-01-31T10:00:00.5", "2027-01-31T10:00:00Z", 1),
+        ("2027-01-31T09:30-00:30", "2027-01-31T15:30+0530", 0),
+        ("2027-01-31", "2027-01-31 00:00", 0),
+        ("2027-13-01", "2027-01-31", 1),
+    ],
+)
+def test_a_time_that_comes_as_text_is_ordered_as_a_time(given: str, written: str, sign: int) -> None:
+    for operator, is_met in {"lt": sign < 0, "le": sign <= 0, "gt": sign > 0, "ge": sign >= 0}.items():
+        flag = {"enabled": True, "target": {"joined": {operator: written}}}
+        assert bool(taking_part(flag, joined=given)) == is_met
