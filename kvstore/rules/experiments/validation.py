@@ -36,7 +36,7 @@ _EQUALITIES: Final = ("eq", "ne", "in", "not_in")
 
 def validate_definition(definition: Definition, at: str = "", *, is_by_hand: bool = False) -> None:
     """Raise InvalidArgument if the experiment is on and cannot work. `at` is put before field names in
-    errors. With `is_by_hand`, the slips of templates and of YAML are refused too."""
+    errors. With `is_by_hand`, the slips of YAML are refused too."""
     if definition.enabled is False:
         return
     if {each.name: each.value for each in definition.variants} == {"on": "on", "off": "off"}:
@@ -165,8 +165,13 @@ def _remedy(definition: Definition) -> str:
 
 def _check_rule(rule: Rule, at: str) -> None:
     for attribute, operator, wanted in rule:
+        where = f"{at}.{attribute}.{operator}"
         if attribute == "user":
-            _check_user(operator, wanted, f"{at}.user.{operator}")
+            _check_user(operator, wanted, where)
+        if wanted == "" and operator in (*AFFIXES, "contains"):
+            raise field_error(where, " is empty, so every text would meet it: give it a value, or remove it")
+        if operator in ORDERS and isinstance(wanted, str) and (mistake := mistake_in(operator, wanted)):
+            raise field_error(where, f": {shown(wanted)} {mistake}")
     for attribute, conditions in by_attribute(rule).items():
         if not (_can_be_met(conditions) and _has_version(conditions)):
             problem = f": no value meets all of these conditions: {shown(conditions)}"
@@ -176,10 +181,6 @@ def _check_rule(rule: Rule, at: str) -> None:
 def _check_slips(rule: Rule, at: str) -> None:
     for attribute, operator, wanted in rule:
         where, values = f"{at}.{attribute}.{operator}", _values_of(wanted)
-        if wanted == "" and operator in (*AFFIXES, "contains"):
-            raise field_error(where, " is empty, so every text would meet it: give it a value, or remove it")
-        if operator in ORDERS and isinstance(wanted, str) and (mistake := mistake_in(operator, wanted)):
-            raise field_error(where, f": {shown(wanted)} {mistake}")
         # A number among such texts has probably lost its quotes: YAML reads the version 1.5 as a number
         # beside "1.2.3", and the postal code 10115 beside "01067".
         for kind, sibling in ((int, _CODE), (float, _VERSION)):

@@ -53,7 +53,6 @@ def test_a_traffic_that_mod100_takes_is_exact_and_starves_nobody(weights):
 @pytest.mark.parametrize(
     ("conditions", "message"),
     [
-        *(({each: ""}, "is empty, so every text") for each in ("starts_with", "ends_with", "contains")),
         ({"in": ["01067", 10115]}, "10115 is a number among texts"),
         ({"not_in": ["1.2.3", 1.5]}, "1.5 is a number among texts"),
     ],
@@ -118,3 +117,17 @@ def test_the_variants_on_and_off_need_values():
         checked(variants={"on": 50, "off": 50})
     checked(variants={"on": {"weight": 50, "value": True}, "off": {"weight": 50, "value": False}})
     checked(variants={"on": 1, "off": 1, "auto": 1})
+
+
+@pytest.mark.parametrize(
+    ("conditions", "message"),
+    [
+        *(({each: ""}, "is empty, so every text") for each in ("starts_with", "ends_with", "contains")),
+        ({"ge": "31.01.2027"}, "is not compared as a date"),
+    ],
+)
+def test_an_empty_text_or_a_misspelt_bound_is_refused_by_the_nodes_too(
+    conditions: dict[str, str], message: str
+) -> None:
+    with pytest.raises(InvalidArgument, match=message):
+        checked(target={"x": conditions})
