@@ -163,7 +163,6 @@ def test_a_member_starts_with_any_replication_and_a_new_node_does_not(
     ("options", "variable", "more", "warning"),
     [
         (["--data", "a", "--data", "b"], "", "", "--data is given 2 times: only the last one counts"),
-        (["--data", ""], "", "", "--data is empty: the data directory is /"),
         (
             [],
             "KVSTORE_TLS_CLIENT_KEY",
@@ -222,3 +221,12 @@ def test_check_names_what_would_stop_the_start(config: Path, capsys: pytest.Capt
 def test_a_data_directory_that_is_not_utf_8_is_refused(config, capsys):
     assert command.run(["--config", str(config), "--node", "n1", "--data", f"{config}\udcfc"]) == 2
     assert "PYTHONUTF8" in capsys.readouterr().err
+
+
+def test_an_empty_data_option_founds_no_cluster_elsewhere(
+    config: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit) as exit_:
+        command.run(["--config", str(config), "--node", "n1", "--data", ""])
+    assert exit_.value.code == command.USAGE
+    assert "--data: expected a directory" in capsys.readouterr().err
