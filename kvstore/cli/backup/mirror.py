@@ -25,7 +25,7 @@ REQUEST_S = 15.0
 )
 def mirror(settings: Settings, recopy: bool, **standby: str | None) -> None:
     """Copy this cluster into an empty one, and keep that up to date until stopped. The other cluster becomes
-    a standby: it serves reads, and refuses writes until `kvctl cluster promote`.
+    a standby: it serves stale reads, and refuses writes until `kvctl cluster promote`.
 
     The global options are for the source. The standby's token comes from KVCTL_TO_TOKEN or --to-context. It
     needs the grant `admin`, and the source's token `backup`. After a crash, start the same command again, on
