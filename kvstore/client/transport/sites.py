@@ -182,6 +182,7 @@ class Sites:
         core.routes = old.leave(address)
         core.sessions.abandon()
         core.order.given_up.clear()
+        core.order.given_up_ranges.clear()
         core.slow.clear()
         self._refused_at = -math.inf
         core.learn_cluster(offer["cluster"], address, now)

@@ -4,10 +4,11 @@
 
 import asyncio
 import threading
+from functools import partial
 
 import pytest
 
-from kvstore.client import AsyncClient, Client, Denied, Unavailable, op
+from kvstore.client import AsyncClient, Client, Denied, Unavailable, api_calls, coordination, op
 from kvstore.client.transport import order, session
 from tests.support.client_script import Script, known_core
 from tests.support.either_client import cluster, kv  # noqa: F401
@@ -170,3 +171,28 @@ def test_after_a_given_up_write_only_its_key_waits_for_earlier_writes_and_not_fo
     assert core.order.obstacle(written, 600 + order.OVERDUE_S_MAX) is None
     earlier._plan.close()
     assert core.order.obstacle(written, given_up.now) is None
+
+
+@pytest.mark.parametrize("is_range_first", [True, False])
+async def test_a_cancelled_write_stays_in_order_with_a_range_delete(akv, cluster, is_range_first):
+    writes = [partial(akv.put, "jobs/1", "v"), partial(akv.delete_range, "jobs/")]
+    first, second = reversed(writes) if is_range_first else writes
+    unfinished = Delay(cluster, lambda seen: seen.body == b"other")
+    other = asyncio.create_task(akv.put("other", "other"))
+    await until(lambda: unfinished.held)
+    late = Delay(cluster, lambda seen: "jobs" in seen.target and not late.held)
+    cancelled = asyncio.create_task(first())
+    await until(lambda: late.held)
+    cancelled.cancel()
+    await asyncio.gather(cancelled, return_exceptions=True)
+    order, now = akv._driver.core.order, akv._driver.event().now
+    for call in (op.put("jobs", "").as_call(), api_calls.delete_range("mail/"), coordination.revoke("w7")):
+        assert order.obstacle(call.written, now) is None
+    with pytest.raises(Unavailable, match="may still arrive"):
+        await second(timeout=0.05)
+    unfinished.release.set()
+    await asyncio.gather(other, second())
+    late.release.set()
+    sent = late.held[0]
+    cluster.exchange(sent.node, sent.method, sent.target, sent.headers, sent.body)
+    assert (await akv.get("jobs/1") is not None) == is_range_first
