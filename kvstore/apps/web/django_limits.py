@@ -41,8 +41,8 @@ def limit_django[V: Callable[..., Any]](
     """Return a decorator for views, which may be `async def`: `@limit_django("5/minute")`.
 
     The options are those of `RequestLimiter`. Their functions are plain `def`s, and may use the database.
-    `user` defaults to the name of the logged-in user, else to the id. `on_refused` returns an
-    `HttpResponse`."""
+    `user` defaults to the name of the logged-in user, else to the id, and for an anonymous caller to the
+    address. `on_refused` returns an `HttpResponse`."""
     needs_users = _needs_djangos_users({"limiter": limiter, **options})
     options.setdefault("user", _logged_in_user)
     limits = RequestLimiter(limiter, is_async=False, **options)
@@ -125,13 +125,11 @@ def _is_async(view: Callable[..., Any]) -> bool:
 
 
 def _logged_in_user(request: HttpRequest) -> Any:
-    """Return the user's name or id: None if the request is anonymous, and "" if the user has neither."""
-    if not hasattr(request, "user"):  # the site has no authentication
-        return by_address(request)
-    user = request.user
+    """Return the user's name or id, or "" if it has neither. An anonymous caller counts by its address."""
+    user = getattr(request, "user", None)
     if user is not None and user.is_authenticated:
         return getattr(user, "get_username", str)() or id_of(user)
-    return None
+    return by_address(request)
 
 
 def _origin_of(request: HttpRequest) -> Origin:

@@ -83,4 +83,4 @@ def _logged_in_user(request: object) -> Any:
 
     if (name := current_user.get_id()) not in (None, ""):
         return name
-    return id_of(current_user) if current_user.is_authenticated else None
+    return id_of(current_user) if current_user.is_authenticated else by_address(request)

@@ -105,9 +105,10 @@ settings.configure(
 django.setup()
 
 import pytest
-from django.contrib.auth.models import User
+from django.contrib.auth.models import AnonymousUser, User
 from django.core.exceptions import ImproperlyConfigured
-from django.test import Client as Browser
+from django.http import HttpResponse
+from django.test import Client as Browser, RequestFactory
 from django.urls import path
 from django.utils.decorators import method_decorator
 from rest_framework.authentication import BaseAuthentication
@@ -144,6 +145,10 @@ urlpatterns = [path("method", Limited.as_view()), path("function", function)]
 for target in ("/method", "/function"):
     answers = [Browser().get(target, {"token": target + user}) for user in "aba"]
     assert [each.status_code for each in answers] == [200, 200, 429], target
+
+request = RequestFactory().get("/")
+request.user = AnonymousUser()
+assert [limited(lambda request: HttpResponse())(request).status_code for _ in "12"] == [200, 429]
 
 with pytest.raises(ImproperlyConfigured, match="method_decorator"):
     limited(Plain.as_view())

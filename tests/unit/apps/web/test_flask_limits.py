@@ -86,7 +86,9 @@ def test_what_a_policy_of_the_endpoint_needs_and_cannot_get_is_logged_once(caplo
 def test_without_a_user_function_policies_by_user_count_addresses(caplog):
     def statuses(path, *senders, **options):
         app = flask.Flask(__name__)
-        if path == "/view":
+        if path == "/anonymous":
+            flask_login.LoginManager(app).request_loader(lambda request: None)
+        if path != "/all":
             app.get(path)(limit_flask(limiter, **options)(lambda: "hello"))
         else:
             app.get(path)(lambda: "hello")
@@ -101,6 +103,7 @@ def test_without_a_user_function_policies_by_user_count_addresses(caplog):
         limiter = Limiter(kv)
         until(lambda: limiter.check() and limiter._rules())
         assert statuses("/all", *direct) == statuses("/view", *direct) == [200, 200, 429]
+        assert statuses("/anonymous", *direct) == [200, 200, 429]
         assert statuses("/all", *proxied, trusted_proxies=["10.0.0.0/8"]) == [200, 200, 429]
         assert "needs" not in caplog.text
         assert statuses("/all", *proxied) == [200, 429, 429]
