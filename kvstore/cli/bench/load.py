@@ -7,9 +7,11 @@ since uvloop's clock has a resolution of only one millisecond.
 
 import asyncio
 import random
+import re
 import ssl
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import batched
 from time import monotonic
 from typing import Any, NamedTuple, cast
 
@@ -87,9 +89,18 @@ def prefix_of_keys(key_count: int) -> str:
 
 
 def remove_keys(load: Load) -> None:
-    """Deletes all keys with the run's prefix. Raises KvError."""
+    """Deletes the keys that the run may have written, and no other with their prefix. Raises KvError."""
+    prefix = prefix_of_keys(load.key_count)
+    own = re.compile(re.escape(prefix.encode()) + rb"[0-9]{%d}" % (len(KEY_FORMAT % 0) - len(prefix)))
+    last = (KEY_FORMAT % (load.key_count - 1)).encode()
     with load.client(REMOVAL_S, patient=False) as client:
-        client.delete_range(prefix_of_keys(load.key_count))
+        found = (item.key for item in client.scan(prefix=prefix, keys_only=True))
+        for keys in batched(
+            (key for key in found if own.fullmatch(key) and key <= last), PRELOAD_COUNT, strict=False
+        ):
+            with client.batch() as batch:
+                for key in keys:
+                    batch.delete(key)
 
 
 async def _measure(load: Load, by_address: dict[str, list[int]]) -> Measured:
