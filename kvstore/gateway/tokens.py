@@ -16,7 +16,7 @@ from kvstore.rules.limits.policy import OwnLimit, parse_rate
 from kvstore.rules.patterns import Pattern, canonical
 
 PREFIX: Final = reserved.GATEWAY_TOKENS.decode()
-REVOKED: Final = f"{reserved.GATEWAY.decode()}revoked/"
+REVOKED: Final = reserved.GATEWAY_REVOKED.decode()
 """A revoked token leaves an empty key here, named by its hash, so that no import brings it back."""
 ID_CHARS: Final = reserved.GATEWAY_TOKEN_ID_CHARS
 SECRET_CHARS_MIN: Final = 11
@@ -144,6 +144,9 @@ class Token:
             limit = parse_rate({"rate": record.rate_limit, "period": record.period})
             self.limits = (OwnLimit(LIMIT, record.api_key, limit),)
         self._routes = [Pattern(each) for each in record.allowed_routes]
+
+    def has_expired(self, wall_s: float) -> bool:
+        return self.expires_s is not None and wall_s >= self.expires_s
 
     def allows(self, endpoint: str) -> bool:
         endpoint = canonical(endpoint)

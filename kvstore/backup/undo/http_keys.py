@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from kvstore.backup.requests import TTL_MS_MIN
+from kvstore.backup.revoked_tokens import is_revoked
 from kvstore.backup.undo.space import Found, OnSent, Saved, Write
 from kvstore.backup_format.undo import Outcome
 from kvstore.client import op
@@ -24,12 +25,15 @@ class HttpKeys:
     client: Client
     prefix: bytes
     timeout_s: float
-    on_reserved: Callable[[bytes], None]
+    on_left_out: Callable[[str, bytes], None]
+    """Gets the reason and the key."""
 
     def keys_in(self, records: Iterator[Saved]) -> Iterator[Saved]:
         for record in records:
             if record.key.startswith(PROTECTED):
-                self.on_reserved(record.key)
+                self.on_left_out("reserved", record.key)
+            elif is_revoked(self.client, record.key, self.timeout_s):
+                self.on_left_out("revoked", record.key)
             else:
                 yield record
 

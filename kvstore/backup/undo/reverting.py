@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from functools import partial
 from heapq import merge
 from itertools import groupby
 from sqlite3 import Connection
@@ -136,7 +135,7 @@ class Reverter:
         elif choices.is_etcd:
             self._space = EtcdKeys(client, choices.prefix, timeout_s)
         else:
-            self._space = HttpKeys(client, choices.prefix, timeout_s, partial(self.planned.add, "reserved"))
+            self._space = HttpKeys(client, choices.prefix, timeout_s, self.planned.add)
 
     def compare(self, source: Source, moment_s: float) -> None:
         """Compares the whole backup with the live keys, and stores the needed writes in the table `plan`.

@@ -29,7 +29,7 @@ class TokenAuthentication:
         self._store = store
         self._wall_s = wall_s
         self._lookups = Lookups(store)
-        self._on_stream = partial(_StreamGuard, store)
+        self._on_stream = partial(_StreamGuard, store, wall_s)
 
     def __call__(self, call: GatewayCall, takes_bearer: bool = True) -> Promise[None] | None:
         """Authenticate the call by its token. Without `takes_bearer`, only X-API-Key is looked at.
@@ -77,7 +77,7 @@ class TokenAuthentication:
         if token is None or not compare_digest(token.record.api_key, f"sha256:{digest}"):
             log.error("the record of the token %s is malformed", digest[:ID_CHARS])
             raise _unknown()
-        if token.expires_s is not None and self._wall_s() >= token.expires_s:
+        if token.has_expired(self._wall_s()):
             raise Unauthenticated("the token has expired", error="invalid_token")
         if not token.allows(call.endpoint):
             raise Denied("the token does not allow this route")
@@ -86,11 +86,14 @@ class TokenAuthentication:
 
 
 class _StreamGuard:
-    """Cuts a WebSocket or a streamed response once its token is revoked, or no longer allows the route. While
-    the store cannot tell, the stream goes on."""
+    """Cuts a WebSocket or a streamed response once its token is revoked, has expired, or no longer allows the
+    route. While the store cannot tell, the stream goes on."""
 
-    def __init__(self, store: Store, call: GatewayCall, cut: Callable[[KvError], None]) -> None:
+    def __init__(
+        self, store: Store, wall_s: Callable[[], float], call: GatewayCall, cut: Callable[[KvError], None]
+    ) -> None:
         assert call.token is not None
+        self._wall_s = wall_s
         self._store, self._key, self._endpoint = store, call.token.record.key, call.endpoint
         self._cut: Callable[[KvError], None] | None = cut
         self._wait()
@@ -120,7 +123,7 @@ class _StreamGuard:
 
     def _allows(self, value: bytes | None) -> bool:
         token = None if value is None else _token(value)
-        return token is not None and token.allows(self._endpoint)
+        return token is not None and token.allows(self._endpoint) and not token.has_expired(self._wall_s())
 
 
 def _api_key(call: GatewayCall, takes_bearer: bool) -> str:

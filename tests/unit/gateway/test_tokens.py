@@ -306,7 +306,7 @@ async def test_each_valid_token_that_has_waited_long_adds_a_slot(cluster, monkey
         assert len(reads) == sum(counts) + counts[-1], "those that waited fail without a timeout of their own"
 
 
-@pytest.mark.parametrize("change", ["revoked", "other routes"])
+@pytest.mark.parametrize("change", ["revoked", "other routes", "expired"])
 @pytest.mark.parametrize("kind", ["websocket", "events"])
 async def test_a_stream_ends_when_its_token_no_longer_allows_it(cluster, monkeypatch, kind, change):
     monkeypatch.setattr("kvstore.gateway.steps.tokens.RECHECK_S", 0.01)
@@ -336,7 +336,12 @@ async def test_a_stream_ends_when_its_token_no_longer_allows_it(cluster, monkeyp
             if change == "revoked":
                 await store.kv.delete(tokens[0].key)
             else:
-                narrowed = parse_record(record(SECRET + "a", allowed_routes=["/b"]))
+                less = (
+                    {"expires_at": "2001-01-01T00:00:00Z"}
+                    if change == "expired"
+                    else {"allowed_routes": ["/b"]}
+                )
+                narrowed = parse_record(record(SECRET + "a", **less))
                 await store.kv.put(narrowed.key, msgspec.json.encode(narrowed))
             await http_socket.until(lambda: running.calls)
             for each in feeds:

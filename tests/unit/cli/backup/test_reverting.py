@@ -238,3 +238,15 @@ def test_the_queues_below_the_prefix_are_named_and_the_restore_is_no_success(run
     assert "Done:" not in done.stderr
     assert (tenant.get("plan") is not None) == has_key
     assert revert(run, str(tmp_path), "--yes").exit_code == 0
+
+
+def test_a_revoked_token_of_the_gateway_stays_revoked(run, kv, tmp_path):
+    for _ in "12":
+        assert run("gateway", "token", "create", "--routes", "/*").exit_code == 0
+    revoked, lost = (item.key for item in kv.scan(prefix="_gateway/tokens/"))
+    assert run("backup", "create", str(tmp_path)).exit_code == 0
+    assert run("gateway", "token", "revoke", revoked.decode().rpartition("/")[2][:16]).exit_code == 0
+    kv.delete(lost)
+    done = revert(run, str(tmp_path), "--yes", prefix="_gateway/")
+    assert (done.exit_code, counts(done)["revoked"]) == (0, 1)
+    assert [item.key for item in kv.scan(prefix="_gateway/tokens/")] == [lost]
