@@ -124,6 +124,7 @@ def _lease_info(fields: Any) -> LeaseInfo:
         ttl_s,
         remaining_ms / 1000 if isinstance(remaining_ms, int) else ttl_s,
         tuple(_key(each) for each in fields.get("keys") or ()),
+        bool(fields.get("more")),
     )
 
 

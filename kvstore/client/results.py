@@ -17,7 +17,9 @@ class LeaseInfo:
     remaining_s: float
     """The seconds until it expires."""
     keys: tuple[bytes, ...] = ()
-    """The keys that are attached to it."""
+    """The keys that are attached to it, up to 1,000."""
+    has_more_keys: bool = False
+    """Whether `keys` is only a part of them."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -159,6 +159,11 @@ GROUPS = {
     "Watches, leases and locks": (
         ("keys that one watch lists", "service.keys.watch:KEYS_MAX", TOO_LARGE),
         ("the wait of a long poll", "service.keys.kv:WAIT_MS_MAX", INVALID),
+        (
+            "keys that `lease_info` and `kvctl lease get` show",
+            "service.coordination.leases:PAGE_ITEMS",
+            "`has_more_keys`, or a warning",
+        ),
         ("leases in a page of their list", "service.coordination.leases:PAGE_ITEMS_MAX", INVALID),
         ("the time to live of a lock", "store.locks.ops:TTL_MS_MIN store.locks.ops:TTL_MS_MAX", INVALID),
         ("one request's wait for a lock", "store.locks.ops:WAIT_MS_MAX", INVALID),

@@ -96,6 +96,8 @@ def get(settings: Settings, lease_id: str) -> None:
     """
     with settings.client() as client:
         found = client.lease_info(lease_id)
+    if found.has_more_keys:
+        output.warn(f"the lease has more keys than the {len(found.keys):,} that are shown")
     form = settings.form()
     if form == "raw":
         for key in found.keys:

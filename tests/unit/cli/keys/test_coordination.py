@@ -518,3 +518,11 @@ def test_one_leads_and_others_can_see_the_leader(run: Run, cluster: LiveCluster)
     out, _ = led.communicate(timeout=30)
     assert out.startswith(b"svc ")
     assert run("elect", "svc", "me", "--observe").exit_code == 2
+
+
+def test_a_lease_says_that_it_has_more_keys_than_are_shown(run: Run, monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.ports.http.leases.PAGE_ITEMS", 1)
+    run("lease", "grant", "1h", "--id", "mine")
+    for key, has_more in (("a", False), ("b", True)):
+        run("put", key, "1", "--lease", "mine")
+        assert ("more keys than the 1" in run("lease", "get", "mine").stderr) == has_more
