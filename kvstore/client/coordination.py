@@ -163,7 +163,7 @@ def revoke(lease: str, generation: str | None = None, *, is_holder: bool = False
         codec.query(f"/v1/leases/{_segment(lease, 'a lease')}", generation=generation),
         lambda reply: reply.status != 404,
         headers=(("KV-Holder", "1"),) if is_holder else (),
-        deleted_prefix=b"",
+        changed_prefix=b"",
         absent=("lease-not-found",),
     )
 

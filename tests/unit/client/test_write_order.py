@@ -92,6 +92,7 @@ async def test_only_writes_of_watched_keys_wait_for_the_beginning(akv, cluster, 
         akv.revoke("lease", timeout=0.05),
         akv.commit([], [op.put("0", ""), op.delete("a")], timeout=0.05),
         in_batch(akv),
+        akv.fetch("PUT", "/v1/kv/a", "", timeout=0.05),
     ):
         with pytest.raises(Unavailable, match="has not begun"):
             await write
