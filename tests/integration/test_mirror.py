@@ -19,6 +19,7 @@ from chaos.moments import kvctl_command
 from kvstore.client import Client
 from kvstore.errors import KvError, NotReady, ReadOnly, Unauthenticated
 from kvstore.rules.access import tokens
+from tests.support.kvctl import run_kvctl
 from tests.support.local_cluster import PROJECT, kvctl, served_cluster
 from tests.support.transfers import OPENING, Transfers, balance, open_accounts
 
@@ -72,6 +73,13 @@ def test_a_mirror_resumes_copies_again_when_told_to_and_ends_at_the_promotion(tm
             assert both.get("first") is not None
             assert not both._driver.core.routes.is_standby
             assert watch.next(0.1) is None
+        for words in (
+            ("role", "set", "shop"),
+            ("user", "add", "ann"),
+            ("user", "set", "ann", "--role", "shop"),
+        ):
+            assert run_kvctl("--endpoints", f"{there},{here}", "--timeout", "60s", *words).exit_code == 0
+        assert kv.fetch("GET", "/v1/users/ann")["roles"] == ["shop"]
         assert "first" in kvctl(standby, "export", "first").stdout
         assert kvctl(standby, "--stale", "get", "first").returncode == 0
         assert "the source is itself a standby" in refusal(mirror(ends=(there, here)))

@@ -1,14 +1,11 @@
 """`kvctl cluster change-readers`, which lists and retires continuous backups and mirrors."""
 
-from contextlib import closing
-
 import click
 
 from kvstore.cli import output
 from kvstore.cli.cluster.responses import as_object
 from kvstore.cli.command import Command
 from kvstore.cli.global_settings import Settings
-from kvstore.client import api_calls
 from kvstore.client.transport import codec
 
 TIMEOUT_S = 10.0
@@ -28,13 +25,14 @@ def readers(settings: Settings, retire: str | None) -> None:
       kvctl cluster change-readers
       kvctl cluster change-readers --retire offsite
     """
-    with closing(settings.driver(TIMEOUT_S, is_long=False)) as driver:
+    timeout_s = settings.timeout(TIMEOUT_S)
+    with settings.client() as client:
         if retire is not None:
             target = f"{ROUTE}/{codec.path_segment(codec.key_bytes(retire))}"
-            driver.call(api_calls.fetch("DELETE", target), None)
+            client.fetch("DELETE", target, timeout=timeout_s)
             settings.hint(f"retired {retire}")
             return
-        found = as_object(driver.call(api_calls.fetch("GET", ROUTE), None), ROUTE)
+        found = as_object(client.fetch("GET", ROUTE, timeout=timeout_s), ROUTE)
     if settings.form() != "table":
         settings.show(found)
     elif found["followers"]:

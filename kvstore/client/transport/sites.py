@@ -48,6 +48,8 @@ class Sites:
         """The one that has last led to the present cluster is first."""
         self._began_at = -math.inf
         """Of the last survey that has ended."""
+        self._seen: dict[str, _Sighting] = {}
+        """What that survey has found."""
         self._busy_until = -math.inf
         self._was_slow = False
         self._refused_at = -math.inf
@@ -102,6 +104,14 @@ class Sites:
             pause_s = min(1.5 * pause_s, GAP_S)
         return event
 
+    def strangers(self, since: float) -> dict[str, str | None] | None:
+        """The endpoints that did not lead to the present cluster, each with the one that it named, if any.
+        None until a survey that has begun at `since` or later has ended."""
+        if self._began_at < since:
+            return None
+        present = self._core.routes.cluster
+        return {address: each.cluster for address, each in self._seen.items() if each.cluster != present}
+
     def _survey(self, now: float) -> Plan[None]:
         present, was_refused = self._core.routes.cluster, now - self._refused_at < TRUST_S
         seen: dict[str, _Sighting] = {}
@@ -117,7 +127,7 @@ class Sites:
         else:
             yield from self._consider(present, seen, was_refused)
         ended_at = (yield Sleep(0.0)).now
-        self._began_at, self._busy_until = now, ended_at + GAP_S
+        self._began_at, self._seen, self._busy_until = now, seen, ended_at + GAP_S
         self._was_slow = ended_at - now > 0.8 * ANSWER_S
         self._core.routes.note_survey(ended_at)
 

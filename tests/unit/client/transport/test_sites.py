@@ -4,13 +4,13 @@ import json
 
 import pytest
 
-from kvstore.client import Client, op
+from kvstore.client import Client, api_calls, op
 from kvstore.client.transport.codec import Garbled
 from kvstore.client.transport.exchange import Event, Failure, Fault, Reply, Sleep
 from kvstore.client.transport.plan import ClientCore, execute
 from kvstore.client.transport.routes import Routes
 from kvstore.client.transport.session import Sessions
-from kvstore.errors import ReadOnly
+from kvstore.errors import ReadOnly, Unavailable
 
 NODES = {"old": "10.0.0.1:1", "new": "10.0.0.2:1"}
 WITHOUT_ID = {
@@ -175,3 +175,54 @@ def test_the_retry_of_a_first_write_says_that_its_cluster_is_unknown():
     plan = execute(core, op.put("k", "v").as_call(), 5.0, Event(0.0, 0.5))
     sends = [next(plan), *(plan.send(Event.of(0.1, 0.5, answer(each))) for each in ("dead", "silent"))]
     assert [each.request.headers["KV-Cluster"] for each in sends] == ["any", "any", "unknown"]
+
+
+def site_that_gets(method, target, states):
+    """Runs a new client's first call, with a survey at each pause. Returns the cluster that serves it."""
+    stage = Stage(*states.split(", "), endpoints=("a:1", NODES["old"], "c:1"))
+    stage.core = ClientCore(Routes(list(stage.states)), Sessions(lambda: "5"), is_routing=False)
+    stage.core.spawn_survey = stage.surveys.append
+    plan, now = execute(stage.core, api_calls.fetch(method, target), 5.0, Event(0.0, 0.5)), 0.0
+    effect = next(plan)
+    while True:
+        if isinstance(effect, Sleep):
+            if stage.surveys:
+                stage.survey(now)
+            now += effect.seconds
+            effect = plan.send(Event(now, 0.5))
+            continue
+        state = stage.states[effect.address]
+        found, cluster = answer(state), state.partition(" ")[0]
+        if state not in WITHOUT_ID and effect.request.headers["KV-Cluster"] not in ("any", cluster):
+            found = Reply(421, {}, b'{"code": "wrong-route", "reason": "other-cluster"}')
+        elif state not in WITHOUT_ID and effect.request.target == target:
+            return cluster
+        effect = plan.send(Event.of(now, 0.5, found))
+
+
+@pytest.mark.parametrize(
+    "target", ["/v1/users/a?token=a.1", "/v1/roles/r", "/v1/auth", "/v1/quotas/q", "/v1/followers/m"]
+)
+@pytest.mark.parametrize(
+    ("states", "cluster"),
+    [
+        ("old standby, old standby, new", "new"),
+        ("old standby, silent, new", "new"),
+        ("new, old standby", "new"),
+        ("dead, old standby, new", "new"),
+        ("old standby", "old"),
+        ("old standby, old standby", "old"),
+        ("old standby, dead", "old"),
+    ],
+)
+def test_users_and_quotas_are_those_of_the_writable_site_if_it_is_named(target, states, cluster):
+    assert [site_that_gets(method, target, states) for method in ("GET", "PUT")] == [cluster] * 2
+
+
+@pytest.mark.parametrize("source", ["dead", "silent", "new closed"])
+def test_a_standby_gets_no_change_of_users_in_place_of_its_source(source):
+    states = f"old standby, old standby, {source}"
+    with pytest.raises(Unavailable, match="c:1 to no writable cluster"):
+        site_that_gets("DELETE", "/v1/users/a", states)
+    assert site_that_gets("GET", "/v1/users", states) == "old"
+    assert site_that_gets("POST", "/v1/cluster/promote", states) == "old"
