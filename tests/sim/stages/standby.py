@@ -43,6 +43,10 @@ def cut(number: int, revision: int = 100) -> Cut:
     return Cut(time_ms, time_ms, Position(SOURCE_ID, (ShardPosition(0, revision, SOURCE_CLOCK_MS),)))
 
 
+def age_of(response: Response) -> float:
+    return float(response.head.partition(b"KV-Staleness: ")[2].partition(b"\r")[0])
+
+
 class Standby(RedisScript):
     """A cluster that the test feeds with items of its own making."""
 

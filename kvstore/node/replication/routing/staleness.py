@@ -26,6 +26,12 @@ def state_age_s(replica: Replica, now: float) -> float:
     return UNKNOWN_AGE_S if replica.freshness.heard_at < 0 else now - replica.freshness.heard_at
 
 
+def cut_age_s(replica: Replica, wall_s: float) -> float:
+    """At a standby, how long ago the replica's data was current at the source. Otherwise 0."""
+    machine = replica.machine
+    return min(wall_s - machine.standby.cut_ms / 1000, UNKNOWN_AGE_S) if machine.is_standby else 0.0
+
+
 def may_answer(replica: Replica, age: float) -> bool:
     """A state of unknown age is the last resort: the replica has replayed its log, no other contradicts it,
     and an election timeout has brought no leader."""

@@ -11,7 +11,7 @@ from kvstore.ports.etcd.transport.monitoring import health
 from kvstore.ports.redis.resp.port import RedisPort
 from tests.sim.stages.copied_standby import copied, etcd
 from tests.sim.stages.script import N1, N2, N3
-from tests.sim.stages.standby import cut
+from tests.sim.stages.standby import age_of, cut
 from tests.sim.stages.two_sites import TwoSites
 from tests.support.api_node import ListStream
 from tests.support.etcd_calls import LocalCall
@@ -67,6 +67,13 @@ def test_stale_reads_and_administration_stay(old):
         assert old.ask(N1, "GET", target).status == 200, target
     assert old.ask(N1, "POST", "/v1/backup?format=3").status == 200
     assert "use that cluster, and remove this one" in str(old.json("GET", "/v1/overview")["findings"])
+
+
+@pytest.mark.parametrize("read", ["kv/k?", "kv?", "kv?count_only=1&", "locks/a?"])
+def test_the_old_site_does_not_know_the_age_of_its_data(old, read):
+    target = f"/v1/{read}consistency=stale"
+    assert age_of(old.ask(N1, "GET", target)) == 1e9
+    assert old.json("GET", f"{target}&max_staleness=1h")["reason"] == "switched-away"
 
 
 def test_the_etcd_port_serves_only_serializable_reads(old):

@@ -1,6 +1,7 @@
 """A standby serves only reads that ask for stale data, and is not promoted beside a running source."""
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.backup_format.changes import Records
 from kvstore.errors import KvError
@@ -9,7 +10,7 @@ from kvstore.ports.etcd.transport.monitoring import health
 from kvstore.ports.redis.resp.port import RedisPort
 from tests.sim.stages.copied_standby import all_at, copied, etcd
 from tests.sim.stages.script import N1
-from tests.sim.stages.standby import Standby, content_of, cut
+from tests.sim.stages.standby import Standby, age_of, content_of, cut
 from tests.sim.stages.two_sites import TwoSites
 from tests.support.redis_calls import PortClient
 
@@ -45,6 +46,23 @@ def test_http_serves_stale_reads_health_checks_and_administrators(standby):
         assert standby.ask(N1, "HEAD", target, b"", headers).status == 200
     for target in ("/readyz", "/metrics", "/v1/routes", "/v1/info", "/v1/cluster", "/v1/users"):
         assert standby.ask(N1, "GET", target).status == 200, target
+
+
+@pytest.mark.parametrize("read", ["kv/k0?", "kv/absent?", "kv?", "kv?count_only=1&", "locks/a?"])
+def test_the_age_of_a_stale_read_counts_from_the_last_cut_at_every_node(read):
+    standby = Standby(nodes=4, shards=1)
+    standby.claim()
+    now_ms = round(standby.process(N1).node.host.runtime.wall_s() * 1000)
+    standby.feed(all_at("1"), replace(cut(1), begun_ms=now_ms, time_ms=now_ms))
+    standby.run(6.0)
+    for name in standby.cluster.processes:
+        unbounded, loose, tight = (
+            standby.ask(name, "GET", f"/v1/{read}consistency=stale{bound}")
+            for bound in ("", "&max_staleness=60s", "&max_staleness=5s")
+        )
+        assert all(5.5 < age_of(each) < 60 for each in (unbounded, loose))
+        assert (tight.status, content_of(tight)["reason"]) == (503, "standby")
+        assert "max_staleness" in content_of(tight)["detail"]
 
 
 def test_the_etcd_port_serves_serializable_reads_and_health_checks(standby):
