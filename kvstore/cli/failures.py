@@ -22,6 +22,11 @@ _NEXT_STEPS: dict[type[errors.KvError], str] = {
     errors.Unsupported: "see what this version supports: kvctl --help",
 }
 """The advice to print for each class of error. The first class that matches is used."""
+_AT_OLD_SITE = {
+    "standby": "for current data, give --endpoints (or KVCTL_ENDPOINTS) the nodes of the standby's source",
+    "switched-away": "give --endpoints (or KVCTL_ENDPOINTS) the nodes of the site that has replaced it",
+}
+"""By the reason of a refusal from nodes that run, but have only old data. It goes before `_NEXT_STEPS`."""
 
 
 class Failure(click.ClickException):
@@ -101,6 +106,7 @@ def of_error(error: errors.KvError, *, is_write: bool = False, if_unknown: str |
     if error.request_id:
         message = f"{message} [request {error.request_id}]"
     next_step = next((step for kind, step in _NEXT_STEPS.items() if isinstance(error, kind)), None)
+    next_step = _AT_OLD_SITE.get(error.fields.get("reason", ""), next_step)
     if if_unknown and isinstance(error, errors.OutcomeUnknown):
         next_step = if_unknown
     failure = Failure(message, exit_codes.of_error(error), next_step)

@@ -16,7 +16,7 @@ _OPTIONS = (
     click.option("--to-key", metavar="FILE", help="Like --key, for the standby."),
 )
 _NEXT_STEPS = {
-    "promoted": "to mirror the other way, see 'Survive the loss of a site' in the manual",
+    "promoted": "to mirror the other way, see 'Come back' in the manual's page on standbys",
     "not-empty": "check the direction: --endpoints is the source, and --to must be an empty cluster",
     "no-standby": "check the direction: --endpoints is the source, and --to is its standby",
     "other-mirror": "stop that mirror first",

@@ -262,7 +262,7 @@ def add(settings: Settings, name: str, roles: tuple[str, ...]) -> None:
         made = _add(client, name, roles, hashes)
     _print_token(settings, token, hashes)
     if made.get("certificates") == []:
-        settings.hint(f"{name} accepts no certificate until you run: kvctl user admit {name} FILE")
+        settings.tell(f"{name} accepts no certificate until you run: kvctl user admit {name} FILE")
 
 
 def _add(client: Client, name: str, roles: tuple[str, ...], hashes: dict[str, str]) -> Any:
@@ -351,7 +351,7 @@ def token(settings: Settings, name: str, removed: str | None) -> None:
 @user.command("ls", short_help="List the users.")
 def user_ls(settings: Settings) -> None:
     """List the users, their roles and the ids of their tokens with the times when they were made, the oldest
-    first.
+    first. CERTIFICATES is `any`, unless the user accepts only those of `kvctl user admit`.
 
     \b
     Example:
@@ -360,9 +360,14 @@ def user_ls(settings: Settings) -> None:
     rows = settings.fetch("GET", "/v1/users")["users"]
     if settings.form() == "table":
         rows = [row | {"created": [_created(row, each) for each in row["tokens"]]} for row in rows]
-        settings.show_rows("users", rows, ("user", "roles", "tokens", "created"))
+        rows = [row | {"certificates": _accepted(row.get("certificates"))} for row in rows]
+        settings.show_rows("users", rows, ("user", "roles", "tokens", "created", "certificates"))
     else:
         settings.show_rows("users", rows, ("user", "roles", "tokens"))
+
+
+def _accepted(certificates: list[str] | None) -> str:
+    return "any" if certificates is None else f"{len(certificates)} admitted"
 
 
 def _created(row: dict[str, Any], token_id: str) -> str:

@@ -84,17 +84,23 @@ def test_a_name_that_is_added_again_accepts_only_admitted_certificates(tmp_path,
         def kvctl(*words):
             return run_kvctl("--endpoints", endpoint, "--ca", made.ca, *words)
 
+        def accepted():
+            rows = kvctl("user", "ls").stdout.splitlines()[1:]
+            return {row.split()[0]: row.rpartition("  ")[2] for row in rows}
+
         monkeypatch.setenv("KVCTL_TOKEN", kvctl("auth", "enable").stdout.strip())
         kvctl("user", "add", "ann")
         with Client(endpoint, tls=issued()) as thief, Client(endpoint, tls=issued()) as ann:
             assert thief.fetch("GET", "/v1/auth/self")["user"] == "ann"
             kvctl("user", "rm", "ann")
-            kvctl("user", "add", "ann")
+            assert "kvctl user admit ann" in kvctl("user", "add", "ann").stderr
+            assert accepted() == {"admin": "any", "ann": "0 admitted"}
             with pytest.raises(Unauthenticated, match="kvctl user admit"):
                 ann.fetch("GET", "/v1/auth/self")
             assert kvctl("user", "admit", "ann", own.certificate).exit_code == 2
             assert kvctl("user", "admit", "ann", own.key).exit_code == 2
             assert kvctl("user", "admit", "ann", str(tmp_path / "ann.crt")).exit_code == 0
+            assert accepted()["ann"] == "1 admitted"
             assert ann.fetch("GET", "/v1/auth/self")["user"] == "ann"
             with pytest.raises(Unauthenticated, match="kvctl user admit"):
                 thief.fetch("GET", "/v1/auth/self")
