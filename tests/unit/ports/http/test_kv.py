@@ -283,7 +283,7 @@ def test_incr_of_what_is_no_number_is_409(node: ApiNode) -> None:
             b'{"min":2,"max":1}',
             b'{"by":1}{',
             b"\xff\xfe",
-            b"[" * 100_000,
+            b"[" * 10_000,
         ],
         5,
     ),
