@@ -7,7 +7,6 @@ option, the context named by --context, the environment, the context named by KV
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
@@ -19,6 +18,8 @@ from kvstore.errors import InvalidArgument
 from kvstore.units import seconds_of
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     import ssl
 
     from kvstore.base.tls.client import ClientTls
@@ -284,6 +285,8 @@ class Settings:
 
 
 def contexts_file() -> Path:
+    from pathlib import Path  # late, so that one-shot commands start faster
+
     base = os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config"
     return Path(base) / "kvctl" / "contexts.toml"
 

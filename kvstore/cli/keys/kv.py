@@ -13,7 +13,6 @@ from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.failures import READ_BACK, Failure, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.client.item import Item
-from kvstore.spans import bounds_after
 
 _consistency_option = click.option(
     "--consistency",
@@ -230,6 +229,8 @@ def ls(
       kvctl ls session/ --count
       kvctl ls -o jsonl > all.jsonl
     """
+    from kvstore.spans import bounds_after  # late, so that one-shot commands start faster
+
     low, high = bounds_after(key_of(after or ""), key_of(start or ""), key_of(end or ""), reverse)
     bounds: dict[str, Any] = {
         "prefix": key_of(prefix) if prefix else None,
