@@ -12,10 +12,10 @@ from kvstore.errors import NotApplied
 from kvstore.store import commands
 from kvstore.store.machine import Machine
 from kvstore.store.txn.ops import COUNT, Prepare
+from tests.sim.stages.answers import IDENTITY, answer_around, answer_of
 from tests.sim.stages.bank import Bank, get, incr, put
 from tests.sim.stages.rivals import rivals_in, started
 from tests.sim.stages.script import N1, N2, N3
-from tests.sim.stories.service.test_unlogged_txns import IDENTITY, answer_around, answer_of
 
 
 def count(**test: int) -> dict[str, Any]:

@@ -8,28 +8,19 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.client import op, when
 from kvstore.client.blocking.txn import Transaction
 from kvstore.client.transactions import commit
 from kvstore.errors import NotApplied
-from kvstore.store.txn.queries import ReadKeys
+from tests.sim.stages.answers import IDENTITY, answer_around, answer_of
 from tests.sim.stages.bank import JSON, OPENING, Bank, get, incr, put
 from tests.sim.stages.recovering import leave_behind, lose, recover
 from tests.sim.stages.rivals import rivals_in
-from tests.sim.stages.script import N1, N2, N3, Pending
+from tests.sim.stages.script import N1, N2, N3
 from tests.sim.stages.standby import Standby, cut, keys
 from tests.sim.world.kvctl import virtual_transactions
 from tests.sim.world.threads import Event
 from tests.sim.world.txn_driver import TxnDriver
-
-IDENTITY = {"KV_Session": "7" * 32, "KV_Sequence": "1", "KV_Acked_Below": "1"}
-
-
-def answer_of(bank: Bank, pending: Pending) -> Any:
-    bank.script.run_until(lambda: pending.is_done, 7.0, "the transaction is answered")
-    assert pending.status == 200, pending.response
-    return msgspec.json.decode(pending.response.body)
 
 
 def values_of(answer: Any) -> list[str | None]:
@@ -42,31 +33,6 @@ def unchanged(bank: Bank, key: str) -> dict[str, Any]:
 
 def read_around(bank: Bank, names: list[str], change: Callable[[], object]) -> list[str | None]:
     return values_of(answer_around(bank, [get(name) for name in names], [], change))
-
-
-def answer_around(bank: Bank, then: list[Any], compares: list[Any], change: Callable[[], object]) -> Any:
-    """Read at n1. Shard 1 gets its first query only after `change`, and the others before."""
-    router, changed = bank.script.process(N1).node.router, Promise()
-    read = router.read
-
-    async def read_late(*arguments: Any) -> Any:
-        await changed
-        return await read(*arguments)
-
-    def read_some_late(shard: int, query: Any, *how: Any, **more: Any) -> Any:
-        if shard == 1 and isinstance(query, ReadKeys):
-            router.read = read
-            return spawn(read_late(shard, query, *how))
-        return read(shard, query, *how, **more)
-
-    router.read = read_some_late
-    pending = bank.send(N1, then, compares)
-    bank.script.run(0.1)
-    assert not pending.is_done
-    change()
-    bank.script.run(0.1)
-    changed.resolve(None)
-    return answer_of(bank, pending)
 
 
 # ---- rounds
