@@ -44,6 +44,7 @@ FULL_LENGTH_CORPUS = {
     1657: "the verdict came before a slow watch could read a snapshot that was just installed",
     1821: "the wait for a change ignored that four copies of the meta shard share a limit of 100 kB/s",
     1823: "the wait for a drained node ignored that its 16.5 MB take 165 s at that limit",
+    1387015: "a clock that a follower had logged and then corrected was taken for a date that was set back",
     4164009: "the simulator's pauses of apply kept a new replica from catching up",
     4164095: "undated appends made a stale read seem younger",
     4164493: "a fault gave a voter its vote back after the balancer had planned without it",

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from kvstore.base.config.settings import PlacementSettings
 from kvstore.node.leases import expiry
+from kvstore.node.replication.shard_clocks import LOG_EVERY_S
 from kvstore.raft.messages import AppendRequest, Heartbeat, Message, VoteRequest
 from kvstore.types import NodeId
 from tests.sim.stages.redis_stages import NIL, OK, RedisScript
@@ -399,3 +400,17 @@ def test_redis_keys_end_at_their_date_and_its_locks_end_in_a_downtime() -> None:
     assert script.say(N2, "GET soon") == NIL
     assert script.say(N2, "SET lock b NX EX 30") == OK
     assert int(script.say(N2, "PEXPIRETIME later")[1:]) / 1000 - (at_s + 500) == pytest.approx(0.5, abs=0.5)
+
+
+def test_a_jump_of_followers_clocks_is_not_taken_for_a_date_that_was_set_back() -> None:
+    script = _started()
+    for name in (N2, N3):
+        script.process(name).runtime.offset += 2 * LOG_EVERY_S
+        script.cluster.machines[name].clock_offset += 2 * LOG_EVERY_S
+        script.run(2.0)
+    _stop(script, 1)
+    script.start(N2, N3)
+    before_s = _counted_s(script, N2)
+    _stop(script, 100)
+    script.start(N2, N3)
+    assert _counted_s(script, N2) - before_s >= 99, "the downtime was not counted"
