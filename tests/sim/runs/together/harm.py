@@ -101,6 +101,9 @@ class NoHarm:
         """When `verify` first said that the wrong replica differs: from a majority, and at all."""
         self._was_learner: dict[Replica, bool] = {}
         self._wrong_nodes: set[NodeId] = set()
+        self._once_wrong: set[NodeId] = set()
+        """Also the nodes whose learner had the wrong value. A snapshot puts that copy aside, and `verify`
+        goes on naming the node."""
         self._seen_at: dict[Replica, float] = {}
         self._found_at: dict[Replica, float] = {}
         self._converted: set[ShardId] = set()
@@ -182,6 +185,7 @@ class NoHarm:
             flaws = {mark_of(replica, key) for key in keys} & {WRONG, DAMAGED}
             self.flaws[replica.shard, replica.me] = flaws
             if WRONG in flaws and node_of(replica.me) not in self._wrong_nodes:
+                self._once_wrong.add(node_of(replica.me))
                 self._on_spread(replica)
 
     def _on_condemned(self, replica: Replica) -> None:
@@ -233,7 +237,7 @@ class NoHarm:
         self._find_flaws()
         is_clear = [*states.values()].count("intact") >= majority(len(states))
         named = {node for node, state in states.items() if state == "differs"}
-        if is_clear and named - self._wrong_nodes:
+        if is_clear and named - self._wrong_nodes - self._once_wrong:
             self.fail(f"verify blames a right replica of shard {shard}: {states}")
         if named and shard in self._cluster.shard_map.shards:
             self._doubted_at = min(self._doubted_at, self._world.now)
