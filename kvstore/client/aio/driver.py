@@ -92,8 +92,10 @@ class Driver(BaseDriver):
                 "Each test has a loop of its own too, so make it when the application is built, not at "
                 "import, and use a web framework's test client in a `with` block"
             )
-        while self.at_next_call:
-            self.at_next_call.pop()()
+        if self.at_next_call:
+            starts, self.at_next_call = self.at_next_call, []  # Each of them comes here again.
+            for start in starts:
+                start()
         return loop
 
     async def close(self) -> None:

@@ -3,6 +3,7 @@
 # ruff: noqa: F811 - fixtures
 
 import asyncio
+import sys
 import threading
 from functools import partial
 
@@ -197,3 +198,17 @@ async def test_a_cancelled_write_stays_in_order_with_a_range_delete(akv, cluster
     sent = late.held[0]
     cluster.exchange(sent.node, sent.method, sent.target, sent.headers, sent.body)
     assert (await akv.get("jobs/1") is not None) == is_range_first
+
+
+def test_many_watches_made_outside_of_the_event_loop_begin_without_recursion(cluster):
+    kv = AsyncClient(*cluster.endpoints)
+    watches = [kv.watch(key="a") for _ in range(sys.getrecursionlimit())]
+
+    async def main():
+        async with kv:
+            kv._driver.check_loop()
+            assert len(kv._driver.core.order.holds) == len(watches)
+            for each in watches:
+                each.close()
+
+    asyncio.run(main())
