@@ -310,8 +310,9 @@ def _with_value(item: dict[str, Any]) -> dict[str, Any]:
     """A shard keeps a large result for retries without its values, which must not be taken for empty."""
     if "value" not in item and "value_b64" not in item:
         raise OutcomeUnknown(
-            "the request was applied, but its answer was lost, and the values that it read were too large to "
-            "be kept for a retry"
+            "the request was carried out, but its answer was lost, and the values that it read were too "
+            "large to be kept for a retry",
+            reason="values-not-kept",
         )
     return item
 

@@ -14,7 +14,7 @@ type Write = Callable[[Client], Item | None]
 
 
 def in_batch(kv: Client) -> Item | None:
-    with kv.batch(timeout=1) as batch:
+    with kv.batch() as batch:
         deleted = batch.delete("{a}", prev=True)
     return deleted.result().prev
 
@@ -49,5 +49,5 @@ def test_a_retry_gets_a_small_value(cluster: LiveCluster, write: Write, value: b
 
 @pytest.mark.parametrize("write", WRITES)
 def test_a_retry_raises_if_the_value_was_not_kept(cluster: LiveCluster, write: Write) -> None:
-    with pytest.raises(OutcomeUnknown):
+    with pytest.raises(OutcomeUnknown, match="was carried out"):
         retried(cluster, write, b"x" * 20_000)
