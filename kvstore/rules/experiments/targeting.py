@@ -30,7 +30,7 @@ _TIME: Final = re.compile(
     r"(?:[Tt ](\d\d):(\d\d)(?::(\d\d(?:\.\d{1,9})?))?(?:[Zz]|([-+]\d\d):?(\d\d)?)?)?",
     re.ASCII,
 )
-_DAY_S: Final = 86_400
+DAY_S: Final = 86_400
 _BOOLEANS: Final = {"true": True, "True": True, "false": False, "False": False}
 
 
@@ -106,13 +106,13 @@ def _ordered(compare: Callable[[Any, Any], bool]) -> Callable[[Any], Meets]:
 
     def ready(wanted: Any) -> Meets:
         bound = spelt_by(wanted) if isinstance(wanted, str) else wanted
-        bound_s = _seconds_of(wanted) if isinstance(wanted, str) else None
+        bound_s = seconds_spelt_by(wanted) if isinstance(wanted, str) else None
 
         def meets(found: Any) -> bool:
             if isinstance(found, str):
-                if bound_s is not None and (found_s := _seconds_of(found)) is not None:
+                if bound_s is not None and (found_s := seconds_spelt_by(found)) is not None:
                     is_whole_day = ":" not in wanted
-                    return compare(found_s - found_s % _DAY_S if is_whole_day else found_s, bound_s)
+                    return compare(found_s - found_s % DAY_S if is_whole_day else found_s, bound_s)
                 if isinstance(wanted, str):
                     return compare(found, wanted)
                 found = spelt_by(found)
@@ -123,7 +123,7 @@ def _ordered(compare: Callable[[Any, Any], bool]) -> Callable[[Any], Meets]:
     return ready
 
 
-def _seconds_of(text: str) -> float | None:
+def seconds_spelt_by(text: str) -> float | None:
     """The time that a text spells, in seconds since 1970. A date means its start, and no zone UTC."""
     if (found := _TIME.fullmatch(text)) is None:
         return None

@@ -13,7 +13,15 @@ from kvstore.rules.documents import field_error, refuse, shown
 from kvstore.rules.experiments.buckets import BUCKETS
 from kvstore.rules.experiments.document import by_attribute
 from kvstore.rules.experiments.experiment import Definition
-from kvstore.rules.experiments.targeting import AFFIXES, OPERATORS, ORDERS, VERSIONS, Rule
+from kvstore.rules.experiments.targeting import (
+    AFFIXES,
+    DAY_S,
+    OPERATORS,
+    ORDERS,
+    VERSIONS,
+    Rule,
+    seconds_spelt_by,
+)
 
 _PERCENT: Final = BUCKETS // 100
 _LIKE_A_NUMBER: Final = re.compile(r"[-+]?[$€£]? ?\d[\d,.' ]*([eE][-+]?\d+| ?[%kKM€])?")
@@ -215,12 +223,25 @@ def _can_be_met(conditions: dict[str, Any]) -> bool:
         return False
     lows = [bounds[each] for each in ("gt", "ge") if each in bounds]
     highs = [bounds[each] for each in ("lt", "le") if each in bounds]
+    if lows and highs and all(isinstance(each, str) and seconds_spelt_by(each) for each in bounds.values()):
+        return _has_time(bounds)
     if "starts_with" in conditions:
         prefix = conditions["starts_with"]
         if any(low[: len(prefix)] > prefix for low in lows):
             return False
         lows.append(prefix)
     return not lows or not highs or max(lows) < min(highs) or _is_met_by_any(conditions, [max(lows)])
+
+
+def _has_time(bounds: dict[str, str]) -> bool:
+    """Whether a time lies within these bounds, which spell times. A date stands for its whole day."""
+
+    def edge(operator: str) -> tuple[float, bool]:
+        """The time of the bound, and whether the bound lies just behind it."""
+        seconds, is_behind = seconds_spelt_by(bounds[operator]) or 0.0, operator in ("gt", "le")
+        return (seconds + DAY_S, False) if is_behind and ":" not in bounds[operator] else (seconds, is_behind)
+
+    return max(map(edge, bounds.keys() & {"gt", "ge"})) < min(map(edge, bounds.keys() & {"lt", "le"}))
 
 
 def _has_version(conditions: dict[str, Any]) -> bool:

@@ -119,6 +119,8 @@ def test_without_a_user_only_a_split_is_undecided(document, expected):
         ({"target": [{"a": {"eq": 1}}, {}]}, "target[1] must be attributes with conditions"),
         ({"target": [{"a": {"eq": 1}}] * 101}, "target must be at most 100 conditions"),
         ({"target": [{"a": {"eq": 1}}, {"a": {"lt": 1, "gt": 2}}]}, "target[1].a: no value meets"),
+        ({"target": {"a": {"ge": "2027-01-31 23:00", "lt": "2027-01-31T08:00"}}}, "target.a: no value meets"),
+        ({"target": {"a": {"gt": "2027-01-31", "lt": "2027-02-01"}}}, "target.a: no value meets"),
         ({"target": {"a": {"version_ge": 2.1}}}, "target.a.version_ge must be a version as text"),
         ({"target": {"a": {"version_ge": "2.10", "version_lt": "2.9"}}}, "target.a: no value meets"),
         ({"target": {"a": {"version_eq": "2", "version_ne": "2.0"}}}, "target.a: no value meets"),
@@ -131,3 +133,15 @@ def test_what_is_no_flag(fields, message):
 
 def test_a_stored_experiment_that_cannot_work_can_still_be_switched_off():
     assert assign(SPLIT | {"traffic": "1%", "hash": "fnv1a-mod100", "enabled": False}).reason == "off"
+
+
+@pytest.mark.parametrize(
+    "bounds",
+    [
+        {"gt": "2027-01-31T09:00", "lt": "2027-01-31 17:00"},
+        {"gt": "2027-01-31 09:00", "le": "2027-01-31"},
+        {"ge": "2027-01-31T09:00+01:00", "le": "2027-01-31T08:00"},
+    ],
+)
+def test_bounds_that_spell_times_are_checked_as_times(bounds):
+    assert stored.normalize(FLAG | {"target": {"a": bounds}})["target"]
