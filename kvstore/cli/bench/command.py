@@ -105,8 +105,8 @@ def bench(
     keep: bool,
 ) -> None:
     """Put load on the cluster and print throughput and latencies. Each connection has one request in flight.
-    There are --keys keys, from bench/000000000 on; get and mixed write them all first. The keys are deleted
-    at the end, also after an interrupt.
+    There are --keys keys, from bench/000000000 on; get and mixed write them all first. That range of keys is
+    deleted at the end, also after an interrupt.
 
     \b
     OPERATION: put, get, mixed (half and half; the default), batch (--batch puts in one request).
@@ -164,7 +164,8 @@ def _run(settings: Settings, load: Load, keep: bool) -> Measured:
                 remove_keys(load)
             except (KvError, KeyboardInterrupt) as error:
                 prefix = prefix_of_keys(load.key_count)
-                output.say(f"kvctl: keys are left behind: kvctl del --prefix {prefix} --yes")
+                step = f"kvctl del --prefix {prefix} --yes"
+                output.say(f"kvctl: keys are left behind. Unless others have their prefix too, run: {step}")
                 if not isinstance(error, KvError):
                     raise
 

@@ -7,11 +7,9 @@ since uvloop's clock has a resolution of only one millisecond.
 
 import asyncio
 import random
-import re
 import ssl
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import batched
 from time import monotonic
 from typing import Any, NamedTuple, cast
 
@@ -89,18 +87,11 @@ def prefix_of_keys(key_count: int) -> str:
 
 
 def remove_keys(load: Load) -> None:
-    """Deletes the keys that the run may have written, and no other with their prefix. Raises KvError."""
-    prefix = prefix_of_keys(load.key_count)
-    own = re.compile(re.escape(prefix.encode()) + rb"[0-9]{%d}" % (len(KEY_FORMAT % 0) - len(prefix)))
-    last = (KEY_FORMAT % (load.key_count - 1)).encode()
+    """Deletes the range from the run's first key to its last. Raises KvError."""
+    last = KEY_FORMAT % (load.key_count - 1)
+    target = codec.query("/v1/kv", start=(KEY_FORMAT % 0).encode(), end=last.encode() + b"\0", confirm="*")
     with load.client(REMOVAL_S, patient=False) as client:
-        found = (item.key for item in client.scan(prefix=prefix, keys_only=True))
-        for keys in batched(
-            (key for key in found if own.fullmatch(key) and key <= last), PRELOAD_COUNT, strict=False
-        ):
-            with client.batch() as batch:
-                for key in keys:
-                    batch.delete(key)
+        client.fetch("DELETE", target, once=True)
 
 
 async def _measure(load: Load, by_address: dict[str, list[int]]) -> Measured:

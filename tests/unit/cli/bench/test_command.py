@@ -52,7 +52,7 @@ def test_reading_writes_the_keys_first(run: Run, cluster: LiveCluster) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("operation", ["put", "mixed"])
 def test_the_keys_of_a_load_are_removed_and_no_others(run: Run, cluster: LiveCluster, operation: str) -> None:
-    mine = ["bench/000000001-notes", "bench/000000020", "bench/0000001", "bench/results", "benchmark"]
+    mine = ["bench/000000020", "bench/0000000notes", "bench/0000001", "bench/results", "benchmark"]
     for name in mine:
         run("put", name, "mine")
     assert run("bench", operation, "-c", "4", "-n", "60", "--keys", "20").exit_code == 0
@@ -62,7 +62,7 @@ def test_the_keys_of_a_load_are_removed_and_no_others(run: Run, cluster: LiveClu
 
 @pytest.mark.slow
 def test_keys_that_cannot_be_removed_are_named(run: Run, cluster: LiveCluster) -> None:
-    cluster.before = lambda seen: problem(403, "denied") if seen.target.startswith("/v1/kv?") else None
+    cluster.before = lambda seen: problem(403, "denied") if seen.method == "DELETE" else None
     done = run("bench", "put", "-c", "4", "-n", "60", "--keys", "101", "-o", "json")
     assert (done.exit_code, json.loads(done.stdout)["requests"]) == (0, 60)
     assert "kvctl del --prefix bench/000000 --yes" in done.stderr
