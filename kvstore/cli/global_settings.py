@@ -18,9 +18,8 @@ from kvstore.errors import InvalidArgument
 from kvstore.units import seconds_of
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     import ssl
+    from pathlib import Path
 
     from kvstore.base.tls.client import ClientTls
     from kvstore.client.blocking.client import Client

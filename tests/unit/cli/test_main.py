@@ -201,15 +201,15 @@ def test_one_shot_commands_load_little_and_nothing_heavy(
     cluster: LiveCluster, command: str, found: int
 ) -> None:
     """Commands must start in under 150 ms; importing aiohttp alone takes longer. The test counts modules,
-    because a timing would depend on the machine: about 97 for Python and click, and 40 of ours."""
+    because a timing would depend on the machine: about 92 for Python and click, and 41 of ours."""
     code = (
         "import sys; already = set(sys.modules); from kvstore.cli.main import cli\n"
         f"try: cli({command.split()}, prog_name='kvctl')\n"
         f"except SystemExit as end: assert end.code == {found}, end.code\n"
         "added = set(sys.modules) - already\n"
         "ours = [name for name in added if name.startswith('kvstore')]\n"
-        "assert len(ours) <= 40, sorted(ours)\n"
-        "assert len(added) <= 137, (len(added), sorted(added))\n"
+        "assert len(ours) <= 41, sorted(ours)\n"
+        "assert len(added) <= 135, (len(added), sorted(added))\n"
         "heavy = ('aiohttp', 'asyncio', 'msgspec', 'rich', 'yaml', 'mmh3', 'rocksdict', "
         "'kvstore.base.config')\n"
         "print([name for name in heavy if name in sys.modules])"
