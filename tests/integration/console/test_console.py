@@ -627,10 +627,11 @@ def test_a_revision_above_2_to_the_53_is_shown_and_sent_exactly(page):
     assert [op["if_revision"] for op in ops if op["op"] == "put"] == [revision]
 
 
-def test_checks_evaluations_and_entries_can_be_tried(page):
+def test_checks_evaluations_and_entries_can_be_tried(page, api):
     outcome = page.get_by_role("status")
     page.goto("#/key?key=_limits/logins")
     shows(page, "Only kvctl limit apply")
+    api("PUT", "/v1/caches/html/home", b"<h1>Home</h1>", "text/html")  # The first one may have expired.
     page.goto("#/caches")
     page.get_by_label("Cache", exact=True).fill("html")
     page.get_by_label("Key").fill("home")

@@ -135,11 +135,12 @@ def test_a_search_finds_a_path_that_includes_the_prefix(page, api):
     expect(page.locator("tbody a")).to_have_text(["session"])
 
 
-def test_the_names_of_a_lease_and_a_cache_are_trimmed(page):
+def test_the_names_of_a_lease_and_a_cache_are_trimmed(page, api):
     page.goto("#/leases")
     page.get_by_label("Lease", exact=True).fill(" worker-1 ")
     press(page, "Show")
     shows(page, "workers/1")
+    api("PUT", "/v1/caches/html/home", b"<h1>Home</h1>", "text/html")  # The first one may have expired.
     page.goto("#/caches")
     page.get_by_label("Cache", exact=True).fill(" html ")
     page.get_by_label("Key", exact=True).fill("home")
