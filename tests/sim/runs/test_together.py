@@ -1,5 +1,6 @@
 """Seeds with everything at once, and the planted bugs that their check of no harm finds."""
 
+import math
 from functools import partial
 
 import pytest
@@ -13,6 +14,7 @@ from tests.sim.planted.replay import replay
 from tests.sim.planted.verdicts import Verdict
 from tests.sim.runs.aim import Aim
 from tests.sim.runs.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S
+from tests.sim.runs.together.conditions import BrokenLink
 from tests.sim.runs.together.harm import NoHarm
 from tests.sim.runs.together.scenario import PARTS, Together
 from tests.support.shares import always
@@ -75,19 +77,38 @@ def test_mechanisms_that_overlap_do_no_harm(seed):
 
 
 @pytest.mark.slow
-def test_a_change_of_voters_is_not_excused_once_the_broken_link_could_be_noticed(monkeypatch):
-    """In this seed a leader removes a voter just after a link has broken. Here it waits half a second."""
-    keeps_majority, watch = Moves._keeps_majority, NoHarm.watch
+@pytest.mark.parametrize("could_be_noticed", [True, False])
+def test_a_change_of_voters_is_not_excused_once_the_broken_link_could_be_noticed(
+    monkeypatch, could_be_noticed
+):
+    """A link breaks when leaders want to remove a voter, and they do so half a second later or more. The
+    control shows that the run has a change to excuse."""
+    keeps_majority, watch, break_link = Moves._keeps_majority, NoHarm.watch, BrokenLink.run
     checks: list[NoHarm] = []
+    removing: set[NoHarm] = set()
 
     def late_and_blind(self, replica, change):
-        since_s = checks[0]._world.now - checks[0].link_broke_at
-        return since_s > 0.5 if since_s < 3.0 else keeps_majority(self, replica, change)
+        harm = checks[-1]
+        since_s = harm._world.now - harm.link_broke_at
+        if not change.removed or 3.0 < since_s < math.inf:
+            return keeps_majority(self, replica, change)
+        removing.add(harm)
+        return 0.5 < since_s <= 3.0
+
+    def at_a_removal(self):
+        if self.site.wait_for(lambda: self.harm in removing):
+            break_link(self)
 
     monkeypatch.setattr(NoHarm, "watch", lambda self, process: checks.append(self) or watch(self, process))
     monkeypatch.setattr(Moves, "_keeps_majority", late_and_blind)
-    outcome = run_seed(22420067, kind=Together)
-    assert any("has stopped taking writes" in each for each in outcome.failures), outcome.failures
+    monkeypatch.setattr(BrokenLink, "run", at_a_removal)
+    blows, blow = [], NoHarm.blow
+    monkeypatch.setattr(NoHarm, "blow", lambda self, what: blows.append(what) or blow(self, what))
+    if not could_be_noticed:
+        monkeypatch.setattr("tests.sim.runs.together.harm.UNHEARD_S", 3.0)
+    for seed in (1, 2, 3):
+        run_seed(seed, kind=partial(Together, aim=Aim(faults=("replication", "broken_link"), nodes=3)))
+    assert any("before the broken link could be noticed" in each for each in blows) != could_be_noticed
 
 
 @pytest.mark.slow
