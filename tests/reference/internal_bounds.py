@@ -64,7 +64,7 @@ client.coordination: RENEWAL_S_MIN RELEASE_S_MAX LOCK_RENEWAL_S_MAX
 client.transport.http1: HEAD_BYTES_MAX CHUNK_HEAD_BYTES_MAX
 client.transport.plan: BACKOFF_S_MIN BACKOFF_S_MAX ATTEMPT_S_MIN LAST_ATTEMPT_S_MIN SERVED_S_MAX CONTACT_S_MIN
 client.transport.plan: REFRESH_S_MAX WRONG_ROUTES_MAX RESTARTS_MAX HELD_LOOK_S_MIN HELD_LOOK_S_MAX
-client.transport.order: GIVEN_UP_KEYS_MAX OVERDUE_S_MAX
+client.transport.order: GIVEN_UP_KEYS_MAX GIVEN_UP_RANGES_MAX OVERDUE_S_MAX
 client.transport.place: POLL_S_MAX
 client.transport.probes: SILENCE_S_MAX
 client.transport.reachability: GAP_S_MIN GAP_S_MAX CONCURRENT_MAX
