@@ -15,6 +15,7 @@ import pytest
 
 from kvstore.client import AsyncClient, Client, Conflict, InvalidArgument, KvError, op
 from kvstore.client.aio.coalesce import UNROUTED_MAX
+from kvstore.client.blocking.coalesce import Coalescer
 from kvstore.client.blocking.http import Pool
 from kvstore.client.coalesce import (
     BESIDE_CANCELLED,
@@ -199,17 +200,27 @@ def test_what_strikes_the_thread_that_sends_for_all_is_not_theirs(
     cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hold_first(cluster, "POST")
-    strikes = iter([KeyboardInterrupt])
-    exchange = Pool.exchange
+    strikes, retried, batches = iter([KeyboardInterrupt]), threading.Event(), set()
+    exchange, on_error = Pool.exchange, Coalescer._on_error
 
     def struck(pool: Pool, send: Send) -> Reply | Failure:
+        if send.request.target != "/v1/batch":
+            return exchange(pool, send)
+        if (sequence := send.request.headers["KV-Sequence"]) in batches:
+            retried.set()
+        batches.add(sequence)
         outcome = exchange(pool, send)
-        if send.request.target == "/v1/batch":
-            for strike in strikes:
-                raise strike
+        for strike in strikes:
+            raise strike
         return outcome
 
+    def leave_after_the_retry(*arguments: Any) -> None:
+        """A batch is not sent again once a caller has left it. The others' outcomes would be unknown."""
+        retried.wait()
+        on_error(*arguments)
+
     monkeypatch.setattr(Pool, "exchange", struck)
+    monkeypatch.setattr(Coalescer, "_on_error", leave_after_the_retry)
     outcomes = together("blocking", cluster, [("incr", ("one",), {})] * 8)
     assert sum(isinstance(outcome, KeyboardInterrupt) for outcome in outcomes) == 1
     assert sum(isinstance(outcome, IncrResult) for outcome in outcomes) == 7
