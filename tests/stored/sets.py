@@ -3,6 +3,7 @@
 import json
 import shutil
 import tarfile
+import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
@@ -27,6 +28,16 @@ def names(kind: str) -> list[str]:
 
 
 class ClusterOfAnyRelease(LocalCluster):
+    date_shift_s = 0.0
+    """How far the dates of nodes that start from now on are ahead of this machine's."""
+
+    def command(self, name: str) -> list[str]:
+        words = super().command(name)
+        if self.date_shift_s:
+            at = words.index("-m")
+            words[at + 1 : at + 2] = ["tests.stored.shifted_node", str(self.date_shift_s)]
+        return words
+
     def _variables(self, name: str) -> dict[str, str]:
         given = super()._variables(name)
         if "PYTHONPATH" in self.environment:
@@ -34,7 +45,9 @@ class ClusterOfAnyRelease(LocalCluster):
         return given
 
 
-def cluster_in(place: Path, nodes: int = 1, shards: int = 2, *, has_ports: bool = True) -> LocalCluster:
+def cluster_in(
+    place: Path, nodes: int = 1, shards: int = 2, *, has_ports: bool = True
+) -> ClusterOfAnyRelease:
     """The small log files keep the sets small."""
     settings = {"storage": {"wal_segment_bytes": 1 << 20}}
     return ClusterOfAnyRelease(place, nodes, shards, settings, etcd=has_ports, redis=has_ports)
@@ -57,6 +70,11 @@ def unpack(name: str, place: Path) -> tuple[Path, Notes]:
     with tarfile.open(FOLDER / f"{name}.tar.xz") as packed:
         packed.extractall(place, filter="data")
     return place / "stored", json.loads((place / "notes.json").read_text())
+
+
+def age_s(stored: Path) -> float:
+    """The time since the last write to an unpacked set."""
+    return time.time() - max(each.stat().st_mtime for each in stored.rglob("*") if each.is_file())
 
 
 class Backlog(NamedTuple):

@@ -26,6 +26,16 @@ def start(site: Site) -> None:
     wait_until_answering(site.cluster.redis["n1"])
 
 
+def start_from(site: Site, name: str, place: Path, stopped_s: float = 60.0) -> contents.Notes:
+    """Time passes while a node is stopped, so the node gets the date of `stopped_s` after its kill."""
+    stored, notes = sets.unpack(name, place)
+    assert all(sets.backlog_of(stored))
+    site.cluster.data["n1"], site.cluster.date_shift_s = stored, stopped_s - sets.age_s(stored)
+    site.cluster.token = notes.get("admin")
+    start(site)
+    return notes
+
+
 def test_each_feature_level_has_a_directory(tmp_path: Path) -> None:
     found = {sets.unpack(name, tmp_path / name)[1]["level"] for name in sets.names("directory")}
     assert found >= {*range(levels.OLDEST + 1)}
@@ -33,13 +43,19 @@ def test_each_feature_level_has_a_directory(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", sets.names("directory"))
 def test_a_directory_opens_whole(site: Site, tmp_path: Path, name: str) -> None:
-    site.cluster.data["n1"], notes = sets.unpack(name, tmp_path)
-    assert all(sets.backlog_of(site.cluster.data["n1"]))
-    start(site)
+    notes = start_from(site, name, tmp_path)
     contents.check(site, notes)
     assert site.call("GET", "/v1/cluster")["feature_level"] == max(notes["level"], levels.OLDEST)
     site.kvctl("cluster", "verify")
     assert "Traceback" not in site.cluster.log("n1")
+
+
+def test_two_days_in_a_directory_end_a_delay_and_no_hold(site: Site, tmp_path: Path) -> None:
+    notes = start_from(site, "directory-0.10", tmp_path, stopped_s=2 * 86_400)
+    assert site.call("POST", "/v1/queues/later/take")["value"] == "delayed"
+    assert float(site.get("timed").headers["KV-TTL"]) < contents.YEAR_S - 2 * 86_400 + 60
+    assert site.call("GET", "/v1/locks/door")["fence"] == notes["lock"]["fence"]
+    site.call("POST", f"/v1/queues/jobs/{notes['job']}/ack")
 
 
 @pytest.mark.parametrize("name", ["directory-0.1", "directory-0.3"])
