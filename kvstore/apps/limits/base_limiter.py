@@ -18,7 +18,7 @@ from kvstore.apps.limits.shared_limits import (
 from kvstore.base import forks
 from kvstore.client.clock import claim_s
 from kvstore.client.following import WatchCallbacks
-from kvstore.errors import KvError
+from kvstore.errors import KvError, is_unwritable
 
 if TYPE_CHECKING:
     import asyncio
@@ -93,10 +93,16 @@ class BaseLimiter:
         try:
             answer = yield self._combine(kind.encoded(cost), limit_s)
         except self._check_errors as error:
+            if is_unwritable(error):  # Such a refusal can overtake the policies, which still arrive.
+                yield self._wait_for_policies()
             with self._lock:
-                return self._limits.settle_failure(kind, cost, error)
+                return self._limits.settle_failure(self._limits.kind_of(*kind.request), cost, error)
         with self._lock:
             return self._limits.settle(kind, cost, answer)
+
+    def _wait_for_policies(self) -> Any:
+        """Wait for the policies, until at most `SILENCE_S` after the first wait."""
+        raise NotImplementedError
 
     def _combine(self, check: bytes, limit_s: float) -> Any:
         """Send a check with `_send`, in one request with those of other callers, and return its answer."""

@@ -106,6 +106,5 @@ class BlockingLimiter(BaseLimiter):
             self._is_refunding = False
 
     def _wait_for_policies(self) -> None:
-        """Wait for the policies, until at most `SILENCE_S` after the first check."""
         self._wait_until = self._wait_until or now_s() + SILENCE_S
         self._has_policies.wait(max(0.0, self._wait_until - now_s()))

@@ -138,10 +138,16 @@ class Prefetch:
 class RequestKind:
     """The cached state for all requests with the same caller, endpoint and tier."""
 
-    __slots__ = ("_encoded", "fields", "last", "matches", "prefetches", "shadows")
+    __slots__ = ("_encoded", "fields", "last", "matches", "prefetches", "request", "shadows")
 
-    def __init__(self, fields: dict[str, Any], matches: list[Match], prefetches: list[Prefetch]) -> None:
-        self.fields = fields
+    def __init__(
+        self,
+        request: tuple[Identities, Own],
+        fields: dict[str, Any],
+        matches: list[Match],
+        prefetches: list[Prefetch],
+    ) -> None:
+        self.request, self.fields = request, fields
         self.matches = [each for each in matches if not each.is_shadow]
         self.shadows = [each for each in matches if each.is_shadow]
         self.prefetches = prefetches
@@ -245,9 +251,10 @@ class SharedLimits:
         if own:
             fields["limits"] = [_document_of(each) for each in own]
             found += [Match(each.name, each.subject, each.limit, is_own=True) for each in own]
-            return RequestKind(fields, found, [])
+            return RequestKind((identities, own), fields, found, [])
         prefetches = [self._prefetch_for(each) for each in found] if self._knows_policies else []
-        return RequestKind(fields, found, [each for each in prefetches if each] if all(prefetches) else [])
+        held = [each for each in prefetches if each] if all(prefetches) else []
+        return RequestKind((identities, own), fields, found, held)
 
     def _warn_if_unknown(self, tier: str) -> None:
         if tier in self._unknown_tiers or len(self._unknown_tiers) >= TIER_WARNINGS:

@@ -236,6 +236,8 @@ def through_gateway(p, *, is_known=True, line="GET /"):
     p.cluster.put_policy("api", policy | {"endpoints": ["GET /limited"]})
     with patch("kvstore.gateway.store.AsyncClient", return_value=p.kv.target):
         store = p.run(Store, endpoints).target
+    p.run(store.limiter.start)  # as a gateway does when it starts
+    until(lambda: store.limiter.has_policies)
     url = p.enter(p.run(gateway.backend, gateway.OK)).url
     config = f"store: {endpoints}\nbackends: {{b: {{urls: ['{url}']}}}}\n"
     config += "routes: [{match: /*, backend: b, idempotency: optional}]"

@@ -143,3 +143,21 @@ def test_bytes_max_for_the_clusters_limiter_is_logged(caplog):
     with Client("127.0.0.1:1") as kv:
         Limiter(kv, bytes_max=1 << 20)
     assert "bytes_max has no effect" in caplog.text
+
+
+@pytest.mark.parametrize(("choice", "on_outage"), [("open", "closed"), ("closed", "open")])
+def test_a_refusal_that_overtakes_the_policies_goes_by_them(cluster, process, monkeypatch, choice, on_outage):
+    """A full disk refuses the first check at once, but the store can still tell its policies."""
+
+    def hold_watch_until_refusal(seen):
+        if "limits/check" in seen.target:
+            refused.append(seen)
+            return problem(507, "disk-full")
+        return None if refused else problem(503, "unavailable")
+
+    for module in ("async_limiter", "blocking_limiter"):
+        monkeypatch.setattr(f"kvstore.apps.limits.{module}.SILENCE_S", 60.0)
+    cluster.put_policy("api", {"by": "user", "rate": "3/hour", "on_outage": on_outage})
+    refused, cluster.before = [], hold_watch_until_refusal
+    with process(without_policies=choice) as check:
+        assert check(user="ann").allowed == (on_outage == "open")
