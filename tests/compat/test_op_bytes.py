@@ -16,6 +16,7 @@ from kvstore.store.kv.ops import ExpireUntil, LowerHistoryBound, PutOptions, Ran
 from kvstore.store.leases.ops import Grant
 from kvstore.store.locks.ops import Free, Poll, Renew, Stamp, Wait
 from kvstore.store.long_outages import LongOutage
+from kvstore.store.majority_loss.ops import SkipGenerations
 from kvstore.store.outages import Outage
 from kvstore.store.queues import ops as queues
 from kvstore.store.redis.ops import ExpireAndNotify, Write
@@ -191,6 +192,11 @@ LEFTOVER_OPS: dict[str, commands.Op] = {
     "leftover-begin": backup_commands.BeginOverLeftovers(b"id", 900),
     "leftover-clear": backup_commands.ClearLeftovers(b"id"),
 }
+SKIP_OPS: dict[str, commands.Op] = {
+    "generations-skip": SkipGenerations(900),
+    "generations-skip-fewer": SkipGenerations(5),
+    "generations-grant": Grant(b"l", 1_000),
+}
 COUNT = tree.Range(b"a", b"z", limit=1)
 INDEX_OPS: dict[str, commands.Op] = {
     "index-absent": EtcdCountingTxn(tree.Txn([], [*(tree.Put(b"k%d" % n) for n in range(40)), COUNT], [])),
@@ -227,6 +233,7 @@ def current() -> dict[str, str]:
         GAP_OPS,
         FREE_OPS,
         COMPARE_OPS,
+        SKIP_OPS,
     )
     return {name: line for sample in samples for name, line in applied(sample).items()}
 

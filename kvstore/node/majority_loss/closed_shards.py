@@ -7,13 +7,13 @@ that now has its first hash token.
 
 import logging
 from itertools import batched
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.errors import ShardSealed
 from kvstore.node.majority_loss.plan import LossSurvey
 from kvstore.node.majority_loss.transactions import Known, Torn, TxnLedger, questions, settle
-from kvstore.node.replication.calls import ReadAnswer
+from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.node.replication.routing.descendants import holders_of
 from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
@@ -53,18 +53,18 @@ class ClosedShards:
 
     async def settle(self) -> list[TornKeys]:
         """Decides the open transactions in the closed shards, and returns the torn ones."""
-        closed = await self._closed()
+        closed = await self.closed()
         if not closed:
             return []
         ledgers = await self._ledgers()
         asked: dict[ShardId, list[Ask]] = {}
         for shard, question in questions(ledgers):
-            asked.setdefault(self._holders(shard)[0], []).append(question)
+            asked.setdefault(self.holders(shard)[0], []).append(question)
         await gather([spawn(self._ask(ledgers[shard], shard, ops)) for shard, ops in asked.items()])
         found = settle(ledgers)
         decisions: dict[ShardId, list[Decide | Ask]] = {}
         for shard, ops in found.ops.items():
-            decisions.setdefault(self._holders(shard)[0], []).extend(ops)
+            decisions.setdefault(self.holders(shard)[0], []).extend(ops)
         # Look the keys up first. The decisions destroy the evidence, so the step must not be repeated after.
         rows = [
             TornKeys(each, await self._keys_of(each) if number < NAMED_MAX else [])
@@ -72,7 +72,7 @@ class ClosedShards:
         ]
         await gather(
             [
-                spawn(self._write(shard, Settle(closed[shard], list(some))))
+                spawn(self.write(shard, Settle(closed[shard], list(some))))
                 for shard, ops in decisions.items()
                 for some in batched(ops, OPS_MAX, strict=False)
             ]
@@ -88,12 +88,19 @@ class ClosedShards:
         return rows
 
     async def open(self, revision: int) -> None:
-        ends = {shard: EndRecovery(each, revision) for shard, each in (await self._closed()).items()}
-        await gather([spawn(self._write(shard, op)) for shard, op in ends.items()])
+        ends = {shard: EndRecovery(each, revision) for shard, each in (await self.closed()).items()}
+        await gather([spawn(self.write(shard, op)) for shard, op in ends.items()])
 
-    async def _closed(self) -> dict[ShardId, bytes]:
+    @property
+    def all(self) -> list[ShardId]:
+        return self._survey.shards
+
+    def holder_of(self, key: bytes) -> ShardId:
+        return self.holders(self._survey.shard_map.shard_of(key))[0]
+
+    async def closed(self) -> dict[ShardId, bytes]:
         """Maps each shard that waits for settlement to the id of its recovery."""
-        answers = await gather([self._read(shard, FindRestore()) for shard in self._survey.shards])
+        answers = await gather([self.read(shard, FindRestore()) for shard in self._survey.shards])
         return {each.shard: each.value.restore_id for each in answers if each.value.state == SETTLING}
 
     async def _ledgers(self) -> dict[ShardId, TxnLedger]:
@@ -102,9 +109,9 @@ class ClosedShards:
         ledgers = dict(zip(shards, await gather([spawn(self._ledger(each)) for each in shards]), strict=True))
         records = (known for ledger in ledgers.values() for known in ledger.known.values())
         named = {ShardId(shard) for known in records for shard, _ in known.participants}
-        return ledgers | {shard: ledgers[self._holders(shard)[0]] for shard in sorted(named)}
+        return ledgers | {shard: ledgers[self.holders(shard)[0]] for shard in sorted(named)}
 
-    def _holders(self, participant: ShardId) -> list[ShardId]:
+    def holders(self, participant: ShardId) -> list[ShardId]:
         """The shards that have the participant's keys. The first also has its records of transactions."""
         shard_map, childless = self._survey.shard_map, self._survey.childless
         living = ((each, shard_map.parent_of(each)) for each in holders_of(shard_map, participant))
@@ -114,7 +121,7 @@ class ClosedShards:
         known: dict[bytes, Known] = {}
         after = b""
         while True:
-            answer = await self._read(shard, Txns(after, ROWS))
+            answer = await self.read(shard, Txns(after, ROWS))
             page = answer.value
             for row in page.rows:
                 known[row.txid], after = Known(row.state, row.participants, row.detail), row.txid
@@ -124,7 +131,7 @@ class ClosedShards:
 
     async def _ask(self, ledger: TxnLedger, shard: ShardId, questions: list[Ask]) -> None:
         for question in questions:
-            status = await self._write(shard, question)
+            status = await self.write(shard, question)
             if status.state == COMMITTED:
                 result = TxnResult(*status.detail)
                 status.detail = [result.succeeded, result.revision]
@@ -132,20 +139,23 @@ class ClosedShards:
 
     async def _keys_of(self, torn: Torn) -> list[bytes]:
         reads = [
-            self._read(shard, Written(revision))
+            self.read(shard, Written(revision))
             for participant, revision in torn.done.items()
             if revision
-            for shard in self._holders(participant)
+            for shard in self.holders(participant)
         ]
         return sorted({key for answer in await gather(reads) for key in answer.value})
 
-    def _read[A](self, shard: ShardId, query: Query[A]) -> Promise[ReadAnswer[A]]:
+    def read[A](self, shard: ShardId, query: Query[A]) -> Promise[ReadAnswer[A]]:
         is_direct = shard in self._survey.childless
         return self._router.read(shard, query, "linearizable", self._deadline, is_direct=is_direct)
 
-    async def _write[R: Ok](self, shard: ShardId, op: BaseOp[R]) -> R:
+    async def write[R: Ok](self, shard: ShardId, op: BaseOp[R]) -> R:
+        return (await self.propose(shard, op)).result_of(op)
+
+    async def propose(self, shard: ShardId, op: BaseOp[Any]) -> Answer:
         command, is_direct = commands.encode(None, (op,)), shard in self._survey.childless
         answer = await self._router.write(shard, command, True, self._deadline, is_direct=is_direct)
         if answer.result.is_sealed:
             raise ShardSealed(f"shard {shard} has split")
-        return answer.result_of(op)
+        return answer

@@ -12,11 +12,12 @@ watch positions and cursors are refused.
 
 from msgspec.structs import replace
 
-from kvstore.store.majority_loss.ops import BeginRecovery, EndRecovery, Settle, SettleResult
+from kvstore.store.format import keys
+from kvstore.store.majority_loss.ops import BeginRecovery, EndRecovery, Settle, SettleResult, SkipGenerations
 from kvstore.store.ops import applies, apply_op
 from kvstore.store.restore.apply import EMPTYING, OPEN, SETTLING
 from kvstore.store.restore.ops import StateResult
-from kvstore.store.results import CLOSED, OK, Refusal
+from kvstore.store.results import CLOSED, OK, Ok, Refusal
 from kvstore.store.slices import Steps
 from kvstore.store.standby.state import NEEDS_CLAIM
 from kvstore.store.txn.ops import TxnStatus
@@ -50,6 +51,12 @@ def _apply_settle(batch: WriteBatch, op: Settle) -> Steps[SettleResult | Refusal
         status = yield from apply_op(batch, each)
         states.append(TxnStatus(*status).state)
     return SettleResult(OK, states)
+
+
+@applies(SkipGenerations)
+def _apply_skip(batch: WriteBatch, op: SkipGenerations) -> Ok:
+    batch.writes[keys.LEASE_GENERATION] = max(batch.get(keys.LEASE_GENERATION) or b"", keys.number(op.last))
+    return Ok(OK)
 
 
 @applies(EndRecovery)

@@ -7,7 +7,7 @@ import msgspec
 
 from kvstore.base.http.messages import Response
 from kvstore.raft.messages import AppendRequest
-from kvstore.types import NodeId, ShardId
+from kvstore.types import NodeId
 from kvstore.wire import peer
 from tests.sim.checks.invariants import ClusterInvariants
 from tests.sim.stages.bank import JSON
@@ -53,14 +53,14 @@ def recover(script: Script, at: NodeId = N1, dead: Sequence[str] = DEAD) -> list
     return torn
 
 
-def leave_behind(script: Script, shard: int) -> None:
-    """Stop replicating the shard's entries to n1."""
+def leave_behind(script: Script, *shards: int, nodes: Sequence[NodeId] = (N1,)) -> None:
+    """Stop replicating the shards' entries to these nodes."""
 
     def lose_appends(source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
         is_lost = (
-            target == N1
+            target in nodes
             and isinstance(message, peer.RaftMessages)
-            and message.shard == ShardId(shard)
+            and message.shard in shards
             and any(isinstance(each, AppendRequest) and each.entries for each in message.messages)
         )
         return None if is_lost else message

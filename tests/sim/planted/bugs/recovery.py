@@ -12,6 +12,8 @@ from kvstore.node.meta.records import MetaRecords
 from kvstore.node.repair.aside import Aside
 from kvstore.node.splits.children import ChildCreator
 from kvstore.node.splits.retirement import Retirement
+from kvstore.store.majority_loss.ops import SkipGenerations
+from kvstore.store.majority_loss.queries import AttachedGenerations
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
@@ -104,4 +106,27 @@ def old_repair_is_taken_for_new() -> Iterator[None]:
 )
 def superseded_removal_holds() -> Iterator[None]:
     with patch.object(ClusterMap, "member_at", lambda self, node: 0):
+        yield
+
+
+LEASES = "tests/sim/stories/repair/test_recovered_leases.py"
+
+
+@planted(
+    43,
+    "a recovery leaves the keys of a lost lease",
+    shown_by=f"{LEASES}::test_the_keys_of_a_lost_grant_are_deleted",
+)
+def recovery_leaves_the_keys_of_lost_leases() -> Iterator[None]:
+    with patch.object(AttachedGenerations, "answer", lambda *_: []):
+        yield
+
+
+@planted(
+    43,
+    "a recovered shard issues the generation of a lost lease again",
+    shown_by=f"{LEASES}::test_a_lost_lease_can_be_granted_again_at_once",
+)
+def recovered_shard_repeats_a_generation() -> Iterator[None]:
+    with patch("kvstore.node.majority_loss.leases.SkipGenerations", lambda _: SkipGenerations(0)):
         yield
