@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
+from django.core.cache import DEFAULT_CACHE_ALIAS
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 
@@ -51,6 +52,7 @@ class KvCache(BaseCache):  # type: ignore[misc]
         except (InvalidArgument, TypeError) as error:
             raise ImproperlyConfigured(f"KvCache at {location}: {error}") from error
         self._key_bytes_max = KEY_BYTES_MAX - len(location.encode())
+        self._location = location
         _check_that_it_spares_sessions(location)
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
@@ -113,6 +115,12 @@ class KvCache(BaseCache):  # type: ignore[misc]
         return bool(self._kv.delete(self.make_and_validate_key(key, version)))
 
     def clear(self) -> None:
+        if self._location == _location_of_sessions() and settings.SESSION_CACHE_ALIAS == DEFAULT_CACHE_ALIAS:
+            raise ImproperlyConfigured(
+                "KvCache: clear() would log everybody out, because the sessions are in the default cache. "
+                f"Add a cache at {self._location}, name it in SESSION_CACHE_ALIAS, and give the default "
+                "cache another LOCATION"
+            )
         self._kv.delete_range("")
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
@@ -189,19 +197,28 @@ def _outdating(key: Any) -> tuple[type[Exception], ...]:
 
 def _check_that_it_spares_sessions(location: str) -> None:
     """This is no system check, because Django imports a backend only after it has collected its checks."""
-    if not settings.configured or settings.SESSION_ENGINE not in _CACHE_ENGINES:
+    if not (sessions := _location_of_sessions()).startswith(location):
         return
-    locations = {
-        alias: str(entry.get("LOCATION"))
-        for alias, entry in settings.CACHES.items()
-        if entry.get("BACKEND") == f"{__name__}.KvCache"
-    }
-    sessions = locations.pop(settings.SESSION_CACHE_ALIAS, "")
-    if sessions.startswith(location) and location in locations.values():
+    if any(each == location for alias, each in _locations().items() if alias != settings.SESSION_CACHE_ALIAS):
         raise ImproperlyConfigured(
             f"KvCache: clear() of the cache at {location} would log everybody out, because the sessions are "
             f"at {sessions}. Give them a LOCATION that does not begin with another cache's"
         )
+
+
+def _location_of_sessions() -> str:
+    """Empty unless a `KvCache` has the only copy of each session."""
+    if not settings.configured or settings.SESSION_ENGINE not in _CACHE_ENGINES:
+        return ""
+    return _locations().get(settings.SESSION_CACHE_ALIAS, "")
+
+
+def _locations() -> dict[str, str]:
+    return {
+        alias: str(entry.get("LOCATION"))
+        for alias, entry in settings.CACHES.items()
+        if entry.get("BACKEND") == f"{__name__}.KvCache"
+    }
 
 
 def _client_with(options: Mapping[str, Any]) -> Client:

@@ -126,3 +126,27 @@ def test_the_check_fails_if_clearing_a_cache_would_delete_the_sessions(cache, se
         sys.executable, "-c", SETTINGS + CHECK, cache, sessions, KVCTL_ENDPOINTS="127.0.0.1:7401"
     )
     assert ("log everybody out" in printed) == fails
+
+
+CLEARING = """
+from django.core.cache import caches
+from django.core.exceptions import ImproperlyConfigured
+from kvstore.apps.django.sessions import SessionStore
+
+for settings.SESSION_CACHE_ALIAS in "default", "s":
+    session = SessionStore()
+    session["user"] = "ann"
+    session.save()
+    try:
+        caches[settings.SESSION_CACHE_ALIAS].clear()
+    except ImproperlyConfigured:
+        print("refused", end=" ")
+    print(SessionStore(session.session_key).get("user"))
+"""
+
+
+def test_only_clearing_the_sessions_own_cache_logs_everybody_out():
+    with LiveCluster(1) as cluster:
+        environment = {"KVCTL_ENDPOINTS": cluster.endpoints[0], "KVCTL_TIMEOUT": "60"}
+        printed = output_of(sys.executable, "-c", SETTINGS + CLEARING, "c/", "s/", **environment)
+    assert printed.splitlines() == ["refused ann", "None"]
