@@ -79,6 +79,7 @@ def test_an_export_of_one_prefix_fills_another_store(demo: Demo) -> None:
     assert done.stderr.startswith(b"line 3: ")
     first, second = (json.loads(line) for line in demo("export", "to/").stdout.splitlines())
     assert 3_500_000 < first.pop("ttl_ms") <= 3_600_000
+    assert first.pop("ttl_from_ms")
     assert first == {"key": "to/a", "value_b64": "AP8=", "content_type": "image/png"}
     assert second == {"key": "to/b", "value": "here", "lease": "exported", "lease_ttl_ms": 60_000}
 

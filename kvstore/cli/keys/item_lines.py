@@ -14,6 +14,7 @@ from kvstore.client.arguments import INT64_MAX
 from kvstore.client.item import Item
 from kvstore.client.op import Operation
 from kvstore.client.results import PutResult
+from kvstore.client.transport import codec
 from kvstore.errors import InvalidArgument
 
 TTL_MS_MIN = 1000
@@ -23,7 +24,7 @@ _TEXTS = ("key", "key_b64", "value", "value_b64", "content_type", "lease")
 _EXPECTED = 'an object like {"key": "a", "value": "1"}'
 _CONSUL_SCOPES = frozenset({"namespace", "partition"})
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
-_NUMBERS = ("ttl_ms", "lease_ttl_ms")
+_NUMBERS = ("ttl_ms", "ttl_from_ms", "lease_ttl_ms")
 _IGNORED = ("revision", "create_revision", "version", "staleness_ms")
 """Fields that `ls -o jsonl` writes but that cannot be imported: the store assigns them."""
 
@@ -37,14 +38,27 @@ class ImportedKey(NamedTuple):
     """TTL with which the lease is granted if it does not exist."""
     loses_flags: bool = False
     """Consul had a number attached to the key, for which the store has no place."""
+    life_ms: range | None = None
+    """The Unix times from the export to the key's expiry, if the line has them."""
+
+    def keep_deadline(self, now_ms: int) -> bool:
+        """Shortens the put's time to live to what is left of it. Returns False if nothing is."""
+        if self.life_ms is None:
+            return True
+        left_ms = self.life_ms.stop - max(now_ms, self.life_ms.start)
+        self.put.fields["ttl"] = codec.milliseconds(max(left_ms, TTL_MS_MIN) / 1000)
+        return left_ms > 0
 
 
-def fields_of(item: Item, lease_ttl_ms: int | None) -> dict[str, Any]:
+def fields_of(item: Item, lease_ttl_ms: int | None, now_ms: int | None = None) -> dict[str, Any]:
+    """`now_ms` is the Unix time at which the item was read, if that is known."""
     fields: dict[str, Any] = output.named_bytes("key", item.key) | output.named_bytes("value", item.value)
     if item.content_type is not None:
         fields["content_type"] = item.content_type
     if item.ttl_s is not None:
         fields["ttl_ms"] = round(item.ttl_s * 1000)
+        if now_ms is not None:
+            fields["ttl_from_ms"] = now_ms
     if item.lease is not None:
         fields |= {"lease": item.lease, "lease_ttl_ms": lease_ttl_ms}
     return fields
@@ -86,7 +100,9 @@ def of_kvctl(fields: dict[str, Any]) -> ImportedKey:
         lease=lease,
         content_type=given.get("content_type"),
     )
-    return ImportedKey(put, lease, given.get("lease_ttl_ms"))
+    from_ms = given.get("ttl_from_ms")
+    life_ms = None if ttl_ms is None or from_ms is None else range(from_ms, from_ms + ttl_ms)
+    return ImportedKey(put, lease, given.get("lease_ttl_ms"), life_ms=life_ms)
 
 
 def _checked(fields: dict[str, Any]) -> dict[str, Any]:

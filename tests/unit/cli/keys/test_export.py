@@ -1,4 +1,5 @@
 import json
+import time
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ def test_a_key_is_a_line_with_all_that_is_its_own(run: Run) -> None:
     run("put", "b", "another prefix")
     first, second = exported(run, "a/")
     assert 50_000 < first.pop("ttl_ms") <= 60_000
+    assert 0 < first.pop("ttl_from_ms") <= time.time() * 1000
     assert first == {"key": "a/1", "value": "é\n", "content_type": "text/plain"}
     assert second == {"key": "a/2", "value_b64": "/wA="}
 
@@ -53,6 +55,29 @@ def test_what_was_exported_comes_back_whole(run: Run, cluster: LiveCluster) -> N
     }
     assert [key for key, each in cluster.keys.items() if each.ttl_s is not None] == [b"b"]
     assert cluster.ask("GET", "/v1/leases/w7")["ttl_ms"] == 90_000
+
+
+def test_an_import_revives_no_key_that_has_expired(run: Run, cluster: LiveCluster, monkeypatch) -> None:
+    run("put", "brief", "v", "--ttl", "1h")
+    run("put", "long", "v", "--ttl", "3h")
+    run("put", "lasting", "v")
+    now_ms = 1_800_000_000_000
+    monkeypatch.setattr("kvstore.cli.keys.export._now_ms", lambda: now_ms)
+    taken = run("export").stdout_bytes
+    run("del", "--all", "--yes")
+
+    def hours_left() -> dict[bytes, int | None]:
+        return {key: each.ttl_s and round(each.ttl_s / 3600) for key, each in cluster.keys.items()}
+
+    now_ms += 2 * 3_600_000
+    done = run("import", stdin=taken)
+    assert (done.exit_code, hours_left()) == (0, {b"long": 1, b"lasting": None})
+    assert "1 key(s) have expired" in done.stderr
+    assert run("import", "--shift-deadlines", stdin=taken).exit_code == 0
+    assert hours_left() == {b"brief": 1, b"long": 3, b"lasting": None}
+    now_ms -= 10 * 3_600_000  # A clock that is behind lengthens no time to live.
+    assert run("import", stdin=taken).exit_code == 0
+    assert hours_left() == {b"brief": 1, b"long": 3, b"lasting": None}
 
 
 def test_the_holder_of_a_lock_is_not_exported(run: Run, cluster: LiveCluster) -> None:
