@@ -43,6 +43,7 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.held_reads import HELD_READS_MAX, HeldReads
 from kvstore.node.replication.routing.held_replies import HeldReplies
 from kvstore.node.replication.routing.leaders import KnownLeaders
+from kvstore.node.replication.routing.unaware_reads import FROM_STANDBY, is_from_standby, refuse_if_guarded
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.store import queries
 from kvstore.store.queries import WaitingQuery
@@ -172,6 +173,8 @@ class Forwarder:
             return
         call = forward.call
         if reply.error is None:
+            if FROM_STANDBY in reply.fields:
+                refuse_if_guarded(call)
             if not is_stale(call):
                 self._leaders.set_hint(call.shard, forward.node)
             self._finish(call, reply.payload, forward.sent_at)
@@ -384,7 +387,7 @@ class ForwardReceiver:
         def done(answer: ReadAnswer[Any] | None, error: BaseException | None) -> None:
             if on_ended is not None:
                 on_ended()
-            reply = _reply(read.id, answer, error)
+            reply = self._read_reply(read.id, answer, error)
             if len(reply.payload) >= LARGE_REPLY_BYTES and (held := self._held_reads_of(node)).is_backed_up:
                 if held.hold(partial(self._run_read, node, read, deadline), len(reply.payload), deadline):
                     return
@@ -421,9 +424,17 @@ class ForwardReceiver:
 
     def _replier(self, node: NodeId, number: int) -> Done:
         def done(answer: ReadAnswer[Any] | None, error: BaseException | None) -> None:
-            self._send(node, _reply(number, answer, error))
+            self._send(node, self._read_reply(number, answer, error))
 
         return done
+
+    def _read_reply(
+        self, number: int, answer: ReadAnswer[Any] | None, error: BaseException | None
+    ) -> peer.ForwardReply:
+        reply = _reply(number, answer, error)
+        if type(answer) is ReadAnswer and is_from_standby(self._host, answer):
+            reply.fields[FROM_STANDBY] = True
+        return reply
 
     def _send(self, node: NodeId, reply: peer.ForwardReply) -> bool:
         """False if the link has dropped a large reply."""

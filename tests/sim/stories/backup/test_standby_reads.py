@@ -9,10 +9,11 @@ from kvstore.ports.etcd.api.status import UNAVAILABLE
 from kvstore.ports.etcd.transport.monitoring import health
 from kvstore.ports.redis.resp.port import RedisPort
 from tests.sim.stages.copied_standby import all_at, copied, etcd
-from tests.sim.stages.script import N1
+from tests.sim.stages.script import N1, N2, N3
 from tests.sim.stages.standby import Standby, age_of, content_of, cut
 from tests.sim.stages.two_sites import TwoSites
 from tests.support.redis_calls import PortClient
+from tests.support.shares import few_slow
 
 GET = {"op": "get", "key": "k0"}
 STALE = {"KV-Stale": "1"}
@@ -117,6 +118,28 @@ def test_a_started_node_without_data_serves_no_default_read_before_it_knows_its_
     # Clients stay with a node that calls itself a standby, and leave one that is only not ready.
     assert not any("reason" in content_of(each.response) for each in early)
     assert standby.get(name, "k0").status == (200 if is_promoted else 503)
+
+
+@pytest.mark.parametrize("seed", few_slow(range(6), 1))
+@pytest.mark.parametrize("was_down", [True, False])
+def test_a_node_that_was_away_when_its_cluster_became_a_standby_serves_no_default_read(was_down, seed):
+    standby = Standby(seed=seed, shards=2)
+    standby.asks_for_stale = False
+    standby.lead(N1, 0, 1)
+    standby.kill(N3) if was_down else standby.part(N3, N1, N2)
+    standby.run(3.0)
+    standby.claim()
+    standby.feed(all_at("1"), cut(1))
+    if was_down:
+        standby.restart(N3)
+    reads = []
+    for step in range(300):
+        if step == 20 + 7 * seed:
+            standby.mend()
+        reads += [standby.send(N3, "GET", f"/v1/{each}") for each in ("kv/k0", "kv?prefix=", "locks/a")]
+        standby.run(0.005)
+    standby.run(6.0)
+    assert {each.status for each in reads} == {503}
 
 
 def test_the_route_promotes_only_once_the_sources_changes_have_stopped():
