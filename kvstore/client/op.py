@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from kvstore.client.transport.exchange import Reply
 
 
+VALUES_NOT_KEPT = "values-not-kept"
+"""The `reason` of an OutcomeUnknown that no retry can resolve."""
 _OP_OVERHEAD_BYTES = 32
 
 
@@ -312,7 +314,7 @@ def _with_value(item: dict[str, Any]) -> dict[str, Any]:
         raise OutcomeUnknown(
             "the request was carried out, but its answer was lost, and the values that it read were too "
             "large to be kept for a retry",
-            reason="values-not-kept",
+            reason=VALUES_NOT_KEPT,
         )
     return item
 

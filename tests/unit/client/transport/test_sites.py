@@ -31,8 +31,10 @@ def answer(state):
         return WITHOUT_ID[state]
     cluster, _, how = state.partition(" ")
     headers = {"kv-cluster": cluster} | ({"kv-read-only": "1"} if how in ("closed", "lagging") else {})
-    if how in ("standby", "copying", "mirroring"):
+    if how in ("standby", "copying", "mirroring", "standby without the token"):
         headers |= {"kv-read-only": "1", "kv-standby": "1"}
+    if how == "standby without the token":
+        return Reply(401, headers, b'{"code": "unauthenticated"}')
     facts = {
         "writable": how not in ("closed", "restoring", "standby", "copying", "mirroring"),
         "source": {"promoted": "old", "mirroring": "new"}.get(how, ""),
@@ -210,6 +212,7 @@ def site_that_gets(method, target, states):
         ("old standby, silent, new", "new"),
         ("new, old standby", "new"),
         ("dead, old standby, new", "new"),
+        ("old standby without the token, dead, new", "new"),
         ("old standby", "old"),
         ("old standby, old standby", "old"),
         ("old standby, dead", "old"),
