@@ -13,6 +13,7 @@ import hashlib
 import math
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, NewType, Protocol
 
 import msgspec
@@ -291,8 +292,12 @@ def request_id_of(headers: HeaderLookup) -> str | None:
 
 def timeout_s(headers: HeaderLookup, default_s: float) -> float:
     value = headers.get(_KV_TIMEOUT)
-    if value is None:
-        return default_s
+    return default_s if value is None else _timeout_s(value)
+
+
+@lru_cache(16)
+def _timeout_s(value: str) -> float:
+    """Cached, because a client sends the same with nearly every request."""
     return duration_ms(value, "KV-Timeout", 1, TIMEOUT_MS_MAX) / 1000
 
 
