@@ -101,6 +101,7 @@ class InstantRouter:
         self.shedding = LoadShedding(self.runtime.now)
         self.blocking_queues = BlockingQueues(self.runtime.now, 1 << 40)
         self.budget = Budget(self.runtime, 384 << 20)
+        self.unaware_reads = SimpleNamespace()
         self.splits_unanswered = 0
         """If set, the next repeatable write is applied and its answer is lost. The shards then split until
         there are this many, and the write is resent."""

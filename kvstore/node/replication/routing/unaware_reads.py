@@ -2,11 +2,10 @@
 
 The ports ask whether old data will do only when a request arrives. A node that was down or cut off while its
 cluster became a standby learns that from the next report of a leader (`shard_facts.py`), and may find the
-leader sooner. So while no such report is recent, a read fails if the replica that answers it is a standby's.
-Another node says so in its reply.
+leader sooner. So a read that was let in without that knowledge fails if the replica that answers it is a
+standby's. Another node says so in its reply.
 """
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
@@ -24,17 +23,11 @@ class UnawareReads:
     def __init__(self, host: Host) -> None:
         self._host = host
         self.is_known: Callable[[], bool] = bool
-        """Whether this node knows that its cluster is a standby."""
-        self._aware_until = -math.inf
-
-    def hear_report(self, now: float) -> None:
-        """Call this when a leader of a data shard has reported."""
-        settings = self._host.settings
-        self._aware_until = now + 2 * settings.distant_heartbeats * settings.heartbeat_s
+        """Whether the ports take the cluster for a standby."""
 
     def guard(self, call: BaseCall[Any]) -> None:
         """Call this for each call of a shard that this node does not lead."""
-        if call.is_write or self._host.runtime.now() < self._aware_until or call.shard == META_SHARD:
+        if call.is_write or call.is_direct or call.shard == META_SHARD:
             return
         if call.done is not None and type(call.done) is not _Guard and not self.is_known():
             call.done = _Guard(self._host, call.done)

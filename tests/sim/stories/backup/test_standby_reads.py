@@ -113,8 +113,9 @@ def test_a_started_node_without_data_serves_no_default_read_before_it_knows_its_
     standby.kill(name)
     standby.restart(name)
     early = [standby.send(name, "GET", target) for target in ("/v1/kv/k0", "/v1/watch?key=k0")]
+    stale = standby.send(name, "GET", "/v1/kv/k0?consistency=stale")
     standby.run(2.0)
-    assert [each.status for each in early] == [503, 503]
+    assert [each.status for each in (*early, stale)] == [503, 503, 200]
     # Clients stay with a node that calls itself a standby, and leave one that is only not ready.
     assert not any("reason" in content_of(each.response) for each in early)
     assert standby.get(name, "k0").status == (200 if is_promoted else 503)
