@@ -60,6 +60,8 @@ def recover(settings: Settings, dead: tuple[str, ...], avoids_wrong: bool, is_su
         if is_sure and is_needed and not gone:
             _step(driver, "take", dead=nodes, avoid_wrong=avoids_wrong)
             torn = rows_of(_step(driver, "settle"), "torn", PATH)
+        if is_sure and not gone and (is_needed or _all_have_leaders(driver)):
+            # An earlier run may have opened all shards, and not yet deleted the keys of lost leases.
             _step(driver, "open")
     if not is_table:
         settings.show({**plan, "torn": torn})
@@ -82,6 +84,12 @@ def recover(settings: Settings, dead: tuple[str, ...], avoids_wrong: bool, is_su
             output.say(f"{len(torn)} transactions have lost a part: check their keys")
         step = "add nodes to restore replication" if nodes else "see `kvctl doctor` for replicas to rebuild"
         settings.hint(f"all shards are serving; {step}")
+
+
+def _all_have_leaders(driver: Driver) -> bool:
+    """A shard with a majority has none while a node waits before it votes."""
+    listed = as_object(driver.call(api_calls.fetch("GET", "/v1/shards"), None), "/v1/shards")
+    return all(each.get("leader") for each in rows_of(listed, "shards", "/v1/shards"))
 
 
 def _step(driver: Driver, step: str, **fields: Any) -> dict[str, Any]:

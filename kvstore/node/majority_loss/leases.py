@@ -3,55 +3,55 @@
 A lease is stored in one shard, its *home*, and its keys may be in any other. The home may have lost the
 grant, or the registration of a key's shard. That shard may have lost the deletion of its keys. In each case
 nothing would ever delete them. So the keys of a lease that does not exist are deleted, and the shards of the
-other keys are registered again. All of this can be repeated.
-"""
+other keys are registered again.
 
-from collections.abc import Collection
+This is safe at any time: a key is listed before its home is asked, and a generation that has ended never
+comes back. It runs once the shards serve, because a transaction may lock such a key until then.
+"""
 
 from kvstore.base.runtime.promises import gather, spawn
 from kvstore.node.majority_loss.closed_shards import ClosedShards
 from kvstore.store.format.keys import HOME_SHARD
 from kvstore.store.leases.apply import EXPIRED
 from kvstore.store.leases.ends import KEYS_MAX
-from kvstore.store.leases.ops import HOME_PREFIX, Attach, Ended, EndedGeneration
+from kvstore.store.leases.ops import HOME_PREFIX, Attach, Ended, EndedGeneration, Revoke
 from kvstore.store.leases.queries import LeaseUses
 from kvstore.store.majority_loss.ops import SkipGenerations
 from kvstore.store.majority_loss.queries import AttachedGenerations
+from kvstore.store.restore.apply import OPEN
+from kvstore.store.restore.queries import FindRestore
 from kvstore.store.results import LEASE_NOT_FOUND
 from kvstore.store.standby.queries import FindStandby
-from kvstore.store.standby.state import FOLLOWING, standby_of
+from kvstore.store.standby.state import FOLLOWING, MIRRORED_GENERATION, standby_of
 from kvstore.types import ShardId
 
 
-async def settle_leases(shards: ClosedShards, revision: int) -> list[ShardId]:
-    """Call this before the shards open. `revision` is above all that the lost replicas can have counted to.
-
-    Returns the closed shards if a transaction locks some of the keys, and else nothing. It may end only once
-    they are open, so pass them to `match_keys` then."""
-    closed = sorted(await shards.closed())
-    await gather([spawn(shards.write(each, SkipGenerations(revision))) for each in closed])
-    if (
-        not closed
-        or standby_of((await shards.read(closed[0], FindStandby())).value.standby).phase == FOLLOWING
-    ):
-        return []  # A standby's keys and leases are those that its mirror sends.
-    return [] if await match_keys(shards, closed) else closed
+async def skip_generations(shards: ClosedShards, revision: int) -> None:
+    """Call this before the shards open. `revision` is above every generation that was ever issued."""
+    await gather([spawn(shards.write(each, SkipGenerations(revision))) for each in await shards.closed()])
 
 
-async def match_keys(shards: ClosedShards, recovered: Collection[ShardId]) -> bool:
-    """Returns whether all keys of lost leases are deleted."""
-    holders = {holder for each in recovered for holder in shards.holders(each)}
-    return all(await gather([spawn(_match_shard(shards, each, holders)) for each in shards.all]))
+async def match_keys(shards: ClosedShards) -> bool:
+    """Returns False while a transaction locks a key whose lease is lost."""
+    if any(await gather([spawn(_is_being_copied(shards, each)) for each in shards.all])):
+        return True
+    return all(await gather([spawn(_match_shard(shards, each)) for each in shards.all]))
 
 
-async def _match_shard(shards: ClosedShards, shard: ShardId, recovered: Collection[ShardId]) -> bool:
+async def _is_being_copied(shards: ClosedShards, shard: ShardId) -> bool:
+    """A restore or a mirror may send a key before its lease."""
+    if (await shards.read(shard, FindRestore())).value.state != OPEN:
+        return True
+    return standby_of((await shards.read(shard, FindStandby())).value.standby).phase == FOLLOWING
+
+
+async def _match_shard(shards: ClosedShards, shard: ShardId) -> bool:
     is_done, after = True, (b"", 0)
     while page := (await shards.read(shard, AttachedGenerations(*after))).value:
         after = page[-1]
         by_home: dict[ShardId, list[tuple[bytes, int]]] = {}
         for lease_id, generation in page:
-            home = shards.holder_of(HOME_PREFIX + lease_id)
-            if home != shard and (home in recovered or shard in recovered):
+            if (home := shards.holder_of(HOME_PREFIX + lease_id)) != shard:
                 by_home.setdefault(home, []).append((lease_id, generation))
         for home, generations in by_home.items():
             is_done &= await _delete_keys(shards, shard, await _register(shards, home, shard, generations))
@@ -70,8 +70,17 @@ async def _register(
                 continue
             if (await shards.propose(home, Attach(lease_id, generation, shard))).code != LEASE_NOT_FOUND:
                 continue
+        elif use is not None and _order(use.generation) < _order(generation):
+            # The home has also lost the end of an earlier grant. Renewals would succeed by that one, and hide
+            # from the holder that its keys are gone.
+            await shards.propose(home, Revoke(lease_id, use.generation))
         ended.append((lease_id, generation, EXPIRED))
     return ended
+
+
+def _order(generation: int) -> int:
+    """A mirrored lease is older than all that the promoted cluster has granted."""
+    return 0 if generation >= MIRRORED_GENERATION else generation
 
 
 async def _delete_keys(shards: ClosedShards, shard: ShardId, ended: list[EndedGeneration]) -> bool:

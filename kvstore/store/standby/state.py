@@ -94,6 +94,9 @@ class StandbyLedger(msgspec.Struct, frozen=True, array_like=True):
     is_promoted: bool = False
 
 
+MIRRORED_GENERATION: Final = 1 << 62
+"""The lowest generation of a mirrored lease."""
+
 pack = msgspec.msgpack.Encoder().encode
 _decode_standby = msgspec.msgpack.Decoder(Standby).decode
 _decode_ledger = msgspec.msgpack.Decoder(StandbyLedger).decode
@@ -110,4 +113,4 @@ def ledger_of(record: bytes | None) -> StandbyLedger | None:
 def generation_of(standby_id: bytes, lease_id: bytes) -> int:
     """Returns the generation of a mirrored lease. It is a hash, so that every shard can compute it without
     asking the lease's home shard, and it is too high to collide with that of an ordinary lease."""
-    return 1 << 62 | int.from_bytes(hashlib.sha256(standby_id + lease_id).digest()[:8], "big") >> 3
+    return MIRRORED_GENERATION | int.from_bytes(hashlib.sha256(standby_id + lease_id).digest()[:8]) >> 3

@@ -1,14 +1,19 @@
 """After a recovery from a lost majority, a key lives exactly as long as its lease."""
 
+from unittest.mock import AsyncMock, patch
+
 import msgspec
 import pytest
 
 from kvstore import levels
+from kvstore.backup_format.changes import Leases, Records
 from kvstore.node.features import SUPPORTED
 from kvstore.store.leases.ops import HOME_PREFIX
 from kvstore.types import NodeId
+from tests.sim.runs.bad_day import full_disks
+from tests.sim.stages import standby as mirrored
 from tests.sim.stages.bank import JSON
-from tests.sim.stages.recovering import leave_behind, lose, recover
+from tests.sim.stages.recovering import done, leave_behind, lose, recover
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.stages.split_stages import copy_ahead, holding, seal, wait_for_children
 from tests.support.shares import few_slow
@@ -17,8 +22,9 @@ HOME, OTHER = 0, 1
 LIVING = [N1, NodeId("n4"), NodeId("n5")]
 
 
-def started(level=SUPPORTED):
+def started(level=SUPPORTED, prepare=lambda cluster: None):
     script = Script(shards=2, level=level)
+    prepare(script.cluster)
     script.start()
     script.lead(N2, HOME, OTHER)
     script.run(1.0)
@@ -82,18 +88,54 @@ def test_below_its_level_the_recovery_leaves_those_keys():
     assert script.value(N1, key) == "v"
 
 
-def test_a_key_whose_home_has_forgotten_its_shard_ends_with_the_lease():
-    script = started()
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_key_whose_home_has_forgotten_its_shard_ends_with_the_lease(is_full):
+    script = started(prepare=lambda cluster: full_disks.prepare(cluster, 600.0))
     lease, key = lease_in(script, HOME), script.cluster.key_in(OTHER, "key")
     grant(script, lease)
     script.run(0.2)
     leave_behind(script, HOME)
     attach(script, lease, key)
     script.run(0.2)
+    if is_full:
+        full_disks.leave_free(script.cluster, N1, full_disks.FREE_BYTES_MIN - 200_000)
     recover_from_n1(script)
     assert script.value(N1, key) == "v"
     revoke(script, lease)
     assert script.value(N1, key) is None
+
+
+def test_a_holder_learns_of_the_loss_although_an_earlier_grant_of_its_id_came_back():
+    script = started()
+    lease, key = lease_in(script, HOME), script.cluster.key_in(OTHER, "key")
+    grant(script, lease)
+    attach(script, lease, key)
+    script.run(0.2)
+    leave_behind(script, HOME)
+    revoke(script, lease, N2)
+    grant(script, lease)
+    attach(script, lease, key)
+    script.run(0.2)
+    recover_from_n1(script)
+    assert script.ask(N1, "PUT", f"/v1/leases/{lease}/keepalive").status == 404
+    grant(script, lease, N1)
+    attach(script, lease, key, N1)
+
+
+@pytest.mark.slow
+def test_mirrored_keys_stay_although_their_home_has_lost_the_mirrors_claim(monkeypatch):
+    standby = mirrored.Standby(shards=2)
+    standby.lead(N2, HOME, OTHER)
+    standby.run(1.0)
+    lease, key = lease_in(standby, HOME).encode(), standby.cluster.key_in(OTHER, "key")
+    leave_behind(standby, HOME)
+    monkeypatch.setattr("tests.sim.stages.standby.N1", N2)
+    standby.claim()
+    rows = mirrored.keys([key.encode(), b"v", None, lease, None])
+    standby.feed(Leases([[lease, 3_600_000]]), Records([]), rows, mirrored.cut(1))
+    standby.run(0.3)
+    recover_from_n1(standby)
+    assert standby.value(N1, key, "stale") == "v"
 
 
 def test_a_lost_deletion_is_repeated_and_other_keys_stay(monkeypatch):
@@ -148,7 +190,8 @@ def test_a_parent_that_stands_in_for_its_children_keeps_its_leases():
 
 
 @pytest.mark.slow
-def test_a_key_that_a_transaction_locks_in_a_shard_that_went_on_is_deleted_too():
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_key_that_a_transaction_locks_in_a_shard_that_went_on_is_deleted_too(is_interrupted):
     script = Script(nodes=5, shards=8, replication=3)
     script.start()
     dead_in = {
@@ -165,7 +208,13 @@ def test_a_key_that_a_transaction_locks_in_a_shard_that_went_on_is_deleted_too()
     script.send(N2, "POST", "/v1/txn", msgspec.json.encode({"then": puts}), JSON)
     intents = script.replica(script.leader(kept), kept).machine.intents
     script.run_until(lambda: bool(intents.pending), 1.0, "the key is locked")
-    recover_from_n1(script)
+    if is_interrupted:
+        with patch("kvstore.node.majority_loss.steps.match_keys", AsyncMock(return_value=True)):
+            recover_from_n1(script)
+        assert script.value(N1, key) == "v"
+        done(script, "open")
+    else:
+        recover_from_n1(script)
     assert script.value(N1, key) is None
 
 

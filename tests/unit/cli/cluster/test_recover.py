@@ -74,8 +74,17 @@ def test_where_nothing_is_lost_nothing_is_settled(run: Run, cluster: LiveCluster
     cluster.advance(15)
     shown = run("cluster", "recover", "--dead", "n2", "--yes")
     steps = [json.loads(seen.body)["step"] for seen in cluster.requests("POST", "/v1/cluster/recover")]
-    assert (shown.exit_code, shown.stdout, steps) == (0, "", ["plan"])
+    assert (shown.exit_code, shown.stdout, steps) == (0, "", ["plan", "open"])
     assert "every shard has a majority" in shown.stderr
+
+
+def test_shards_that_wait_for_a_leader_are_not_asked_for_their_leases(run: Run, cluster: LiveCluster) -> None:
+    steps = Steps(cluster, lost=[])
+    shards = Answer(200, {"shards": [{"id": 0, "leader": None}]})
+    cluster.before = lambda seen: shards if seen.target == "/v1/shards" else steps._answer(seen)
+    shown = run("cluster", "recover", "--dead", "n2", "--yes")
+    assert (shown.exit_code, steps.names()) == (0, ["plan"])
+    assert "kvctl doctor" in shown.stderr
 
 
 @pytest.mark.slow
