@@ -8,6 +8,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import msgpack
@@ -35,6 +36,7 @@ class NullRouter:
         self.shard_map = ShardMap(shard_count)
         self.shard_of = self.shard_map.shard_of
         self.on_split: list[Any] = []
+        self.unaware_reads = SimpleNamespace()
         self._one = CommandResult(False, [[0, 7, 1, True, None]])
         self._many: dict[bytes, Any] = {}
 

@@ -48,7 +48,7 @@ from kvstore.store.locks.queries import (
     Member,
     QueueAnswer,
 )
-from kvstore.store.majority_loss.queries import AttachedGenerations, Txns, Written
+from kvstore.store.majority_loss.queries import Generations, Txns, Written
 from kvstore.store.ops import type_argument
 from kvstore.store.queries import QUERIES, decode, packed_answer
 from kvstore.store.queues.queries import (
@@ -130,7 +130,7 @@ SENT = [
     (EtcdState(), ("etcd_state",)),
     (Txns(b"", 5), ("txns", b"", 5)),
     (Written(1), ("written", 1)),
-    (AttachedGenerations(b"l", 1), ("attached_generations", b"l", 1)),
+    (Generations(False, b"l", 1), ("generations", False, b"l", 1)),
     (
         ReadKeys([b"k"], [b"x"], 1, [([(b"a", None)], 9)]),
         ("txn_keys", [b"k"], [b"x"], 1, [([(b"a", None)], 9)]),

@@ -5,9 +5,15 @@ grant, or the registration of a key's shard. That shard may have lost the deleti
 nothing would ever delete them. So the keys of a lease that does not exist are deleted, and the shards of the
 other keys are registered again.
 
+The home may also have lost the end of a lease, which then lives again without its keys. Its renewals would
+hide that from the holder. So it is revoked if another shard has its tombstone, or keys of a later grant.
+
 This is safe at any time: a key is listed before its home is asked, and a generation that has ended never
 comes back. It runs once the shards serve, because a transaction may lock such a key until then.
 """
+
+from collections.abc import AsyncIterator
+from typing import NamedTuple
 
 from kvstore.base.runtime.promises import gather, spawn
 from kvstore.node.majority_loss.closed_shards import ClosedShards
@@ -15,15 +21,23 @@ from kvstore.store.format.keys import HOME_SHARD
 from kvstore.store.leases.apply import EXPIRED
 from kvstore.store.leases.ends import KEYS_MAX
 from kvstore.store.leases.ops import HOME_PREFIX, Attach, Ended, EndedGeneration, Revoke
-from kvstore.store.leases.queries import LeaseUses
+from kvstore.store.leases.queries import LeaseUse, LeaseUses
 from kvstore.store.majority_loss.ops import SkipGenerations
-from kvstore.store.majority_loss.queries import AttachedGenerations
+from kvstore.store.majority_loss.queries import Generations
 from kvstore.store.restore.apply import OPEN
 from kvstore.store.restore.queries import FindRestore
 from kvstore.store.results import LEASE_NOT_FOUND
 from kvstore.store.standby.queries import FindStandby
 from kvstore.store.standby.state import FOLLOWING, MIRRORED_GENERATION, standby_of
 from kvstore.types import ShardId
+
+
+class _Found(NamedTuple):
+    home: ShardId
+    lease_id: bytes
+    generation: int
+    use: LeaseUse | None
+    """The lease that the home has under this id."""
 
 
 async def skip_generations(shards: ClosedShards, revision: int) -> None:
@@ -35,6 +49,7 @@ async def match_keys(shards: ClosedShards) -> bool:
     """Returns False while a transaction locks a key whose lease is lost."""
     if any(await gather([spawn(_is_being_copied(shards, each)) for each in shards.all])):
         return True
+    await gather([spawn(_revoke_revived(shards, each)) for each in shards.all])
     return all(await gather([spawn(_match_shard(shards, each)) for each in shards.all]))
 
 
@@ -45,37 +60,49 @@ async def _is_being_copied(shards: ClosedShards, shard: ShardId) -> bool:
     return standby_of((await shards.read(shard, FindStandby())).value.standby).phase == FOLLOWING
 
 
+async def _revoke_revived(shards: ClosedShards, shard: ShardId) -> None:
+    async for page in _pages(shards, shard, are_ended=True):
+        for home, lease_id, generation, use in page:
+            if use is not None and use.generation == generation:
+                await shards.propose(home, Revoke(lease_id, generation))
+
+
 async def _match_shard(shards: ClosedShards, shard: ShardId) -> bool:
-    is_done, after = True, (b"", 0)
-    while page := (await shards.read(shard, AttachedGenerations(*after))).value:
+    is_done = True
+    async for page in _pages(shards, shard, are_ended=False):
+        ended: list[EndedGeneration] = [
+            (each.lease_id, each.generation, EXPIRED)
+            for each in page
+            if not await _register(shards, shard, each)
+        ]
+        is_done &= await _delete_keys(shards, shard, ended)
+    return is_done
+
+
+async def _pages(shards: ClosedShards, shard: ShardId, *, are_ended: bool) -> AsyncIterator[list[_Found]]:
+    """Yields the generations of which `shard` has tombstones or keys, and whose home is another shard."""
+    after = (b"", 0)
+    while page := (await shards.read(shard, Generations(are_ended, *after))).value:
         after = page[-1]
         by_home: dict[ShardId, list[tuple[bytes, int]]] = {}
         for lease_id, generation in page:
             if (home := shards.holder_of(HOME_PREFIX + lease_id)) != shard:
                 by_home.setdefault(home, []).append((lease_id, generation))
-        for home, generations in by_home.items():
-            is_done &= await _delete_keys(shards, shard, await _register(shards, home, shard, generations))
-    return is_done
+        for home, pairs in by_home.items():
+            uses = (await shards.read(home, LeaseUses([lease_id for lease_id, _ in pairs]))).value
+            yield [_Found(home, *pair, use) for pair, use in zip(pairs, uses, strict=True)]
 
 
-async def _register(
-    shards: ClosedShards, home: ShardId, shard: ShardId, generations: list[tuple[bytes, int]]
-) -> list[EndedGeneration]:
-    """Registers `shard` for the generations that live, and returns the others."""
-    uses = (await shards.read(home, LeaseUses([lease_id for lease_id, _ in generations]))).value
-    ended: list[EndedGeneration] = []
-    for (lease_id, generation), use in zip(generations, uses, strict=True):
-        if use is not None and use.generation == generation:
-            if any(shard in shards.holders(each) for each in use.shards if each != HOME_SHARD):
-                continue
-            if (await shards.propose(home, Attach(lease_id, generation, shard))).code != LEASE_NOT_FOUND:
-                continue
-        elif use is not None and _order(use.generation) < _order(generation):
-            # The home has also lost the end of an earlier grant. Renewals would succeed by that one, and hide
-            # from the holder that its keys are gone.
+async def _register(shards: ClosedShards, shard: ShardId, found: _Found) -> bool:
+    """Registers `shard` for the generation, and returns whether that lives."""
+    home, lease_id, generation, use = found
+    if use is None or use.generation != generation:
+        if use is not None and _order(use.generation) < _order(generation):
             await shards.propose(home, Revoke(lease_id, use.generation))
-        ended.append((lease_id, generation, EXPIRED))
-    return ended
+        return False
+    if any(shard in shards.holders(each) for each in use.shards if each != HOME_SHARD):
+        return True
+    return (await shards.propose(home, Attach(lease_id, generation, shard))).code != LEASE_NOT_FOUND
 
 
 def _order(generation: int) -> int:

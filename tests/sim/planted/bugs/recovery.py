@@ -13,7 +13,7 @@ from kvstore.node.repair.aside import Aside
 from kvstore.node.splits.children import ChildCreator
 from kvstore.node.splits.retirement import Retirement
 from kvstore.store.majority_loss.ops import SkipGenerations
-from kvstore.store.majority_loss.queries import AttachedGenerations
+from kvstore.store.majority_loss.queries import Generations
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
@@ -118,7 +118,7 @@ LEASES = "tests/sim/stories/repair/test_recovered_leases.py"
     shown_by=f"{LEASES}::test_the_keys_of_a_lost_grant_are_deleted",
 )
 def recovery_leaves_the_keys_of_lost_leases() -> Iterator[None]:
-    with patch.object(AttachedGenerations, "answer", lambda *_: []):
+    with patch.object(Generations, "answer", lambda *_: []):
         yield
 
 

@@ -105,7 +105,8 @@ def test_a_key_whose_home_has_forgotten_its_shard_ends_with_the_lease(is_full):
     assert script.value(N1, key) is None
 
 
-def test_a_holder_learns_of_the_loss_although_an_earlier_grant_of_its_id_came_back():
+@pytest.mark.parametrize("is_granted_again", [False, True])
+def test_a_lease_whose_end_was_lost_does_not_live_on_without_its_keys(is_granted_again):
     script = started()
     lease, key = lease_in(script, HOME), script.cluster.key_in(OTHER, "key")
     grant(script, lease)
@@ -113,8 +114,9 @@ def test_a_holder_learns_of_the_loss_although_an_earlier_grant_of_its_id_came_ba
     script.run(0.2)
     leave_behind(script, HOME)
     revoke(script, lease, N2)
-    grant(script, lease)
-    attach(script, lease, key)
+    if is_granted_again:
+        grant(script, lease)
+        attach(script, lease, key)
     script.run(0.2)
     recover_from_n1(script)
     assert script.ask(N1, "PUT", f"/v1/leases/{lease}/keepalive").status == 404
