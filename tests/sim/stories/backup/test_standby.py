@@ -40,6 +40,7 @@ from tests.sim.stages.standby import (
 def test_a_standby_serves_reads_and_refuses_writes_by_name_on_all_ports() -> None:
     standby = copied(nodes=3)
     standby.feed(Leases([[b"l", 60_000]]), keys(redis_row(b"r", b"v")), cut(2))
+    standby.run(0.5)  # Until all nodes know of the standby, so that the requests ask for stale data.
     assert [standby.value(node, "k0") for node in (N1, N2, N3)] == ["1"] * 3
     for method, target, content in (
         ("PUT", "/v1/kv/k0", "2"),
