@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from kvstore.errors import DiskFailed
 from kvstore.files import join
 from kvstore.node.repair import offline
+from kvstore.node.rollback import vouched
 from kvstore.types import META_SHARD, NodeId
 from tests.sim.world.cluster import DATA
 
@@ -54,13 +55,15 @@ def recover(day: BadDay) -> bool:
     """Run `kvctl cluster recover` through random nodes, and do what its refusals say, until all shards
     serve. False if that fails, or if a shard has no copy left."""
     dead, until, answer = list(day.lost), day.world.now + RECOVER_S, {}
-    may_crash = day.has("crash", 0.3)
+    may_crash, was_interrupted = day.has("crash", 0.3), False
     while day.world.now < until and not day.failures:
         via = day.someone()
         status, answer = _step(day, via, "plan", dead)
         if status == 200 and not answer["shards"] and not answer["unsettled"]:
             if day.wait(lambda: _all_serve(day), 4.0):
                 return True
+            if was_interrupted:
+                _vouch_for_waiting(day)
         elif status == 200:
             _compare_plans(day, via, dead, answer)
             if gone := [row["shard"] for row in answer["shards"] if row["node"] is None]:
@@ -74,6 +77,7 @@ def recover(day: BadDay) -> bool:
             day.cluster.states["a shard goes on from its ancestor"] += "ancestor" in str(answer)
             for step in ("take", "settle", "open"):
                 status, answer = _step(day, via, step, dead)
+                was_interrupted |= status == 0
                 if status != 200:
                     break
         if status != 200:
@@ -91,6 +95,15 @@ def _step(day: BadDay, via: NodeId, step: str, dead: list[NodeId]) -> tuple[int,
 def _all_serve(day: BadDay) -> bool:
     cluster = day.cluster
     return cluster.has_all_leaders() and cluster.leader_of(META_SHARD) is not None
+
+
+def _vouch_for_waiting(day: BadDay) -> None:
+    """A node that crashed in a recovery has forgotten who was named dead. If the remaining shards have a
+    majority, the repeated command has nothing to recover, and points to the node's own advice."""
+    for name in sorted(day.cluster.processes):
+        if "kvctl node vouch" in str(day.ask(name, "GET", "/readyz?verbose=1")[1]):
+            day.note("vouched for", name)
+            vouched.give(day.cluster.machines[name].files, DATA)
 
 
 def _restart(day: BadDay, name: NodeId) -> None:
