@@ -119,5 +119,6 @@ def test_a_standby_refuses_transactions_and_so_answers_key_by_key():
     one, other = script.cluster.key_in(0), script.cluster.key_in(1)
     script.claim()
     script.feed(keys((one, "v")), cut(1))
+    script.run(0.5)  # Until n2 knows of the standby, so that its connection asks for stale data.
     assert script.say(N2, f"MGET {one} {other}", NATIVE_DB) == array(bulk("v"), NIL)
     assert script.say(N2, f"EXISTS {one} {other}", NATIVE_DB) == b":1\r\n"
