@@ -50,6 +50,7 @@ def recover(settings: Settings, dead: tuple[str, ...], avoids_wrong: bool, is_su
     names, is_table = ", ".join(nodes), settings.form() == "table"
     driver = settings.driver(TAKE_S, is_long=False)
     torn: list[dict[str, Any]] = []
+    leases: dict[str, Any] | None = None
     with closing(driver):
         plan = _step(driver, "plan", dead=nodes, avoid_wrong=avoids_wrong)
         is_needed = bool(plan["shards"] or plan["unsettled"])
@@ -60,30 +61,45 @@ def recover(settings: Settings, dead: tuple[str, ...], avoids_wrong: bool, is_su
         if is_sure and is_needed and not gone:
             _step(driver, "take", dead=nodes, avoid_wrong=avoids_wrong)
             torn = rows_of(_step(driver, "settle"), "torn", PATH)
-        if is_sure and not gone and (is_needed or _all_have_leaders(driver)):
-            # An earlier run may have opened all shards, and not yet deleted the keys of lost leases.
-            _step(driver, "open")
-    if not is_table:
-        settings.show({**plan, "torn": torn})
-    elif torn:
-        output.show_rows("table", "torn", map(_torn_row, torn), _TORN_COLUMNS)
+        # Only this run learns of the torn transactions, so they are shown even if `open` fails.
+        if is_table and torn:
+            output.show_rows("table", "torn", map(_torn_row, torn), _TORN_COLUMNS)
+        if torn:
+            output.say(f"{len(torn)} transactions have lost a part: check their keys")
+        try:
+            if is_sure and not gone and (is_needed or _all_have_leaders(driver)):
+                # An earlier run may have opened all shards, and not yet deleted the keys of lost leases.
+                leases = _step(driver, "open").get("leases")
+        finally:
+            if not is_table:
+                settings.show({**plan, "torn": torn, "leases": leases})
+    has_changed_leases = leases is not None and _report_leases(leases)
     if gone:
         found = f"no copy is left of shard {gone}: nothing was changed"
         if is_sure:
             raise Failure(found, exit_codes.CHECK_FAILED, _RESTORE)
         output.say(f"{found}; {_RESTORE}")
     elif not is_needed:
-        output.say(f"nothing to recover: every shard has a majority{f' without {names}' if nodes else ''}")
+        verdict = "nothing else" if has_changed_leases else "nothing"
+        output.say(f"{verdict} to recover: every shard has a majority{f' without {names}' if nodes else ''}")
         if nodes:
             output.say(f"if a node waits for {names} before it votes, `kvctl doctor` says what to do")
     elif not is_sure:
         first = f"switch off {names} for good, then " if nodes else ""
         output.say(f"nothing is changed yet: {first}add --yes")
     else:
-        if torn:
-            output.say(f"{len(torn)} transactions have lost a part: check their keys")
         step = "add nodes to restore replication" if nodes else "see `kvctl doctor` for replicas to rebuild"
         settings.hint(f"all shards are serving; {step}")
+
+
+def _report_leases(leases: dict[str, Any]) -> bool:
+    """Returns whether the recovery has changed a key or a lease."""
+    deleted, revoked = leases["deleted_keys"], leases["revoked_leases"]
+    if leases["skipped"]:
+        output.warn(f"the keys of lost leases were not looked for: {leases['skipped']}")
+    elif deleted or revoked:
+        output.say(f"keys of lost leases deleted: {deleted}; leases revoked again: {revoked}")
+    return bool(deleted or revoked)
 
 
 def _all_have_leaders(driver: Driver) -> bool:

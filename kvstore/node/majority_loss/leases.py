@@ -6,13 +6,15 @@ nothing would ever delete them. So the keys of a lease that does not exist are d
 other keys are registered again.
 
 The home may also have lost the end of a lease, which then lives again without its keys. Its renewals would
-hide that from the holder. So it is revoked if another shard has its tombstone, or keys of a later grant.
+hide that from the holder. So it is revoked if another shard has its tombstone, and thus refuses its keys. A
+higher generation elsewhere proves nothing: a recovery below level 10 lets the home count lower ones again.
 
-This is safe at any time: a key is listed before its home is asked, and a generation that has ended never
-comes back. It runs once the shards serve, because a transaction may lock such a key until then.
+This can run beside clients, and be repeated, because a key is listed before its home is asked. It runs once
+the shards serve, because a transaction may lock such a key until then.
 """
 
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvstore.base.runtime.promises import gather, spawn
@@ -28,8 +30,16 @@ from kvstore.store.restore.apply import OPEN
 from kvstore.store.restore.queries import FindRestore
 from kvstore.store.results import LEASE_NOT_FOUND
 from kvstore.store.standby.queries import FindStandby
-from kvstore.store.standby.state import FOLLOWING, MIRRORED_GENERATION, standby_of
+from kvstore.store.standby.state import FOLLOWING, standby_of
 from kvstore.types import ShardId
+
+
+@dataclass(slots=True)
+class LeaseReport:
+    deleted_keys: int = 0
+    revoked_leases: int = 0
+    skipped: str | None = None
+    """Why keys and leases were not compared."""
 
 
 class _Found(NamedTuple):
@@ -41,16 +51,19 @@ class _Found(NamedTuple):
 
 
 async def skip_generations(shards: ClosedShards, revision: int) -> None:
-    """Call this before the shards open. `revision` is above every generation that was ever issued."""
-    await gather([spawn(shards.write(each, SkipGenerations(revision))) for each in await shards.closed()])
+    """Call this before the shards open. `revision` is above every generation that was ever issued. Open
+    shards skip too, because a recovery below level 10 may have opened them."""
+    await gather([spawn(shards.write(each, SkipGenerations(revision))) for each in shards.all])
 
 
-async def match_keys(shards: ClosedShards) -> bool:
-    """Returns False while a transaction locks a key whose lease is lost."""
+async def match_keys(shards: ClosedShards, report: LeaseReport) -> bool:
+    """Adds its work to `report`. Returns False while a transaction locks a key whose lease is lost."""
     if any(await gather([spawn(_is_being_copied(shards, each)) for each in shards.all])):
+        report.skipped = "the cluster is a standby, or a restore is unfinished"
         return True
-    await gather([spawn(_revoke_revived(shards, each)) for each in shards.all])
-    return all(await gather([spawn(_match_shard(shards, each)) for each in shards.all]))
+    for shard in shards.all:  # One by one, so that a lease with several tombstones counts once.
+        await _revoke_revived(shards, shard, report)
+    return all(await gather([spawn(_match_shard(shards, each, report)) for each in shards.all]))
 
 
 async def _is_being_copied(shards: ClosedShards, shard: ShardId) -> bool:
@@ -60,14 +73,15 @@ async def _is_being_copied(shards: ClosedShards, shard: ShardId) -> bool:
     return standby_of((await shards.read(shard, FindStandby())).value.standby).phase == FOLLOWING
 
 
-async def _revoke_revived(shards: ClosedShards, shard: ShardId) -> None:
+async def _revoke_revived(shards: ClosedShards, shard: ShardId, report: LeaseReport) -> None:
     async for page in _pages(shards, shard, are_ended=True):
         for home, lease_id, generation, use in page:
             if use is not None and use.generation == generation:
                 await shards.propose(home, Revoke(lease_id, generation))
+                report.revoked_leases += 1
 
 
-async def _match_shard(shards: ClosedShards, shard: ShardId) -> bool:
+async def _match_shard(shards: ClosedShards, shard: ShardId, report: LeaseReport) -> bool:
     is_done = True
     async for page in _pages(shards, shard, are_ended=False):
         ended: list[EndedGeneration] = [
@@ -75,7 +89,7 @@ async def _match_shard(shards: ClosedShards, shard: ShardId) -> bool:
             for each in page
             if not await _register(shards, shard, each)
         ]
-        is_done &= await _delete_keys(shards, shard, ended)
+        is_done &= await _delete_keys(shards, shard, ended, report)
     return is_done
 
 
@@ -97,22 +111,18 @@ async def _register(shards: ClosedShards, shard: ShardId, found: _Found) -> bool
     """Registers `shard` for the generation, and returns whether that lives."""
     home, lease_id, generation, use = found
     if use is None or use.generation != generation:
-        if use is not None and _order(use.generation) < _order(generation):
-            await shards.propose(home, Revoke(lease_id, use.generation))
         return False
     if any(shard in shards.holders(each) for each in use.shards if each != HOME_SHARD):
         return True
     return (await shards.propose(home, Attach(lease_id, generation, shard))).code != LEASE_NOT_FOUND
 
 
-def _order(generation: int) -> int:
-    """A mirrored lease is older than all that the promoted cluster has granted."""
-    return 0 if generation >= MIRRORED_GENERATION else generation
-
-
-async def _delete_keys(shards: ClosedShards, shard: ShardId, ended: list[EndedGeneration]) -> bool:
+async def _delete_keys(
+    shards: ClosedShards, shard: ShardId, ended: list[EndedGeneration], report: LeaseReport
+) -> bool:
     while ended:
         result = await shards.write(shard, Ended(ended, KEYS_MAX))
+        report.deleted_keys += result.deleted
         ended = [each for each, is_finished in zip(ended, result.finished, strict=True) if not is_finished]
         if not result.deleted:
             break

@@ -143,11 +143,22 @@ class TornRow(msgspec.Struct, frozen=True):
     """False if it is only likely that the `done` shards applied the transaction."""
 
 
+class LeasesRow(msgspec.Struct, frozen=True):
+    deleted_keys: int
+    """Keys whose lease no longer exists."""
+    revoked_leases: int
+    """Leases that other shards know as ended."""
+    skipped: str | None
+    """Why keys and leases were not compared."""
+
+
 class RecoveryRow(msgspec.Struct, frozen=True):
     shards: list[LostShardRow] = []
     unsettled: list[ShardId] = []
     """Shards that an interrupted recovery has left closed."""
     torn: list[TornRow] = []
+    leases: LeasesRow | None = None
+    """Only the step `open` has it."""
 
 
 class UpgradeRow(msgspec.Struct, frozen=True):

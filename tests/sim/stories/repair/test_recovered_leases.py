@@ -86,6 +86,29 @@ def test_a_lost_lease_can_be_granted_again_at_once():
 def test_below_its_level_the_recovery_leaves_those_keys():
     script, _, key = lose_a_grant(levels.RECOVERED_LEASES - 1)
     assert script.value(N1, key) == "v"
+    assert "feature level" in done(script, "open")["leases"]["skipped"]
+
+
+def test_a_repeat_at_the_higher_level_spares_a_lease_that_was_granted_again_meanwhile():
+    script = started()
+    lease, (old, new) = lease_in(script, HOME), (script.cluster.key_in(OTHER, each) for each in "ab")
+    leave_behind(script, HOME)
+    grant(script, lease_in(script, HOME, "other"))
+    grant(script, lease)
+    attach(script, lease, old)
+    script.run(0.2)
+    steps = "kvstore.node.majority_loss.steps"
+    with patch.multiple(steps, match_keys=AsyncMock(return_value=True), skip_generations=AsyncMock()):
+        recover_from_n1(script)
+    grant(script, lease, N1)
+    attach(script, lease, new, N1)
+    assert done(script, "open")["leases"] == {"deleted_keys": 1, "revoked_leases": 0, "skipped": None}
+    assert script.ask(N1, "PUT", f"/v1/leases/{lease}/keepalive").status == 200
+    assert script.values(N1, [old, new]) == {old: None, new: "v"}
+    # Without a skip, the next generation would be the one whose tombstone the repeat has written.
+    revoke(script, lease)
+    grant(script, lease, N1)
+    attach(script, lease, new, N1)
 
 
 @pytest.mark.parametrize("is_full", [False, True])

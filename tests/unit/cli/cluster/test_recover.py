@@ -20,6 +20,7 @@ class Steps:
     def __init__(self, cluster: LiveCluster, lost: list[Any] = LOST, torn: list[Any] | None = None) -> None:
         self.seen: list[dict[str, Any]] = []
         self._lost, self._torn = lost, torn or []
+        self.opened = Answer(200, {"leases": None})
         cluster.before = self._answer
 
     def _answer(self, seen: Seen) -> Answer | None:
@@ -27,6 +28,8 @@ class Steps:
             return None
         step = json.loads(seen.body)
         self.seen.append(step)
+        if step["step"] == "open":
+            return self.opened
         is_settled = step["step"] == "settle"
         is_planned = step["step"] in ("plan", "take")
         rows = {"shards": self._lost if is_planned else [], "unsettled": []}
@@ -65,6 +68,29 @@ def test_with_yes_it_is_done_and_torn_transactions_are_listed(run: Run, cluster:
     assert "1 transactions have lost a part" in done.stderr
     document = json.loads(run("cluster", "recover", "--dead", "n2,n3", "--yes", "-o", "json").stdout)
     assert (document["shards"], document["torn"]) == (LOST, [TORN])
+
+
+@pytest.mark.parametrize("form", ["table", "json"])
+def test_torn_transactions_are_listed_although_the_last_step_fails(
+    run: Run, cluster: LiveCluster, form: str
+) -> None:
+    Steps(cluster, torn=[TORN]).opened = Answer(400, {"code": "invalid-argument", "detail": "no"})
+    failed = run("cluster", "recover", "--dead", "n2,n3", "--yes", "-o", form)
+    assert failed.exit_code != 0
+    assert "account-7" in failed.stdout
+
+
+@pytest.mark.parametrize(
+    ("leases", "said"),
+    [
+        ((3, 1, None), "deleted: 3; leases revoked again: 1\nnothing else to recover"),
+        ((0, 0, "a reason"), "were not looked for: a reason\nnothing to recover"),
+    ],
+)
+def test_the_work_on_leases_is_reported(run: Run, cluster: LiveCluster, leases: Any, said: str) -> None:
+    fields = dict(zip(("deleted_keys", "revoked_leases", "skipped"), leases, strict=True))
+    Steps(cluster, lost=[]).opened = Answer(200, {"leases": fields})
+    assert said in run("cluster", "recover", "--yes").stderr
 
 
 @pytest.mark.slow
