@@ -55,12 +55,14 @@ def recover(day: BadDay) -> bool:
     """Run `kvctl cluster recover` through random nodes, and do what its refusals say, until all shards
     serve. False if that fails, or if a shard has no copy left."""
     dead, until, answer = list(day.lost), day.world.now + RECOVER_S, {}
-    may_crash, was_interrupted = day.has("crash", 0.3), False
+    may_crash, was_interrupted, must_open = day.has("crash", 0.3), False, False
     while day.world.now < until and not day.failures:
         via = day.someone()
         status, answer = _step(day, via, "plan", dead)
         if status == 200 and not answer["shards"] and not answer["unsettled"]:
-            if day.wait(lambda: _all_serve(day), 4.0):
+            if day.wait(lambda: _all_serve(day), 4.0) and (
+                not must_open or _step(day, via, "open", dead)[0] == 200
+            ):
                 return True
             if was_interrupted:
                 _vouch_for_waiting(day)
@@ -78,7 +80,7 @@ def recover(day: BadDay) -> bool:
             for step in ("take", "settle", "open"):
                 status, answer = _step(day, via, step, dead)
                 was_interrupted |= status == 0
-                if status != 200:
+                if must_open := status != 200:
                     break
         if status != 200:
             _follow_advice(day, answer.get("detail", ""), dead)

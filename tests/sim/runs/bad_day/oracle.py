@@ -16,6 +16,7 @@ from kvstore.store.format import keys
 from kvstore.store.machine import Machine
 from kvstore.types import META_SHARD, NodeId, ShardId
 from kvstore.wal.recovery import recover
+from tests.sim.runs.bad_day import leases
 from tests.sim.world.cluster import DATA, Process, SimCluster
 
 
@@ -131,4 +132,5 @@ class Oracle:
 
 
 def _keys_in(engine: Engine) -> set[str]:
-    return {key[1:].decode() for key, _ in engine.scan(keys.HEAD, keys.HEAD_END)}
+    found = (key[1:].decode() for key, _ in engine.scan(keys.HEAD, keys.HEAD_END))
+    return {key for key in found if not key.startswith(leases.PREFIX)}

@@ -4,7 +4,7 @@
 
 One client writes new keys throughout, and links are reset. `changes.py` leads up to the loss, `emergency.py`
 has the operator's procedures, and `oracle.py` says what must be left afterwards. In some runs the
-disks fill up instead (`full_disks.py`).
+disks fill up instead (`full_disks.py`). In others a second client uses leases (`leases.py`).
 
 The loss comes at either feature level. Survivors may have lost their log or tablets too, and may
 crash during the recovery. Besides the oracle, this must hold:
@@ -35,6 +35,7 @@ from tests.sim.clients.crowd import Stage
 from tests.sim.runs.bad_day import emergency
 from tests.sim.runs.bad_day.changes import Changes
 from tests.sim.runs.bad_day.full_disks import FullDisks
+from tests.sim.runs.bad_day.leases import Leases
 from tests.sim.runs.bad_day.oracle import Oracle
 from tests.sim.runs.scenario import START_S, Outcome, Scenario
 from tests.sim.stages.splits import unfinished_splits
@@ -46,11 +47,13 @@ REST_S = 90.0
 LOOK_S = 0.25
 FULL_DISKS_SHARE = 0.25
 UNKNOWN_REMOVAL_SHARE = 0.15
+LEASES_SHARE = 0.5
 
 
 class BadDay(Scenario):
     """An aim's `faults` may name `old repair`, `join`, `split`, `missed seal`, `absence`, `long absence`,
-    `move`, `crash`, `all replicas`, `damage`, `late return`, `unknown removal` and `full disk`."""
+    `move`, `crash`, `all replicas`, `damage`, `late return`, `unknown removal`, `full disk` and
+    `leases`."""
 
     def __init__(self, seed: int, **how: Any) -> None:
         # Raft's invariants do not hold across a recovery. The other scenarios check them.
@@ -59,6 +62,8 @@ class BadDay(Scenario):
         # Only a delete that copies its value has to be paced on a full disk.
         self.keeps_values_in_heads = seed % 2 == 1
         level = self.rng.choice((OLDEST, SUPPORTED))
+        by_seed = level == SUPPORTED and Random(f"{seed}/leases").random() < LEASES_SHARE
+        self._leases = Leases(self) if self.aim.has("leases", by_seed=by_seed) else None
         for machine in self.cluster.machines.values():
             machine.supported = level
         self.cluster.maintenance = self.rng.choice((MaintenanceSettings(flush_after_s=1.0), _SHORT_LOGS))
@@ -115,6 +120,8 @@ class BadDay(Scenario):
             if not self.failures and self.come_to_rest():
                 self._check_outcome()
             return
+        if self._leases is not None:
+            self._leases.start()
         for part in (self._repair_long_before, Changes(self).run, self._lose_majority, self._recover):
             if not self.failures:
                 part()
@@ -181,9 +188,13 @@ class BadDay(Scenario):
             self.sleep(3.0)
             if not emergency.recover(self):
                 return
+        if self._leases is not None:
+            self._leases.forget_earlier()
         emergency.replace_lost_nodes(self)
         if self.come_to_rest():
             self._check_outcome()
+            if self._leases is not None:
+                self._leases.check()
 
     def _check_outcome(self) -> None:
         self.is_calm = True
