@@ -5,6 +5,7 @@ reads share one confirmation round, the numbered check that a quorum still follo
 Appends carry the commit index and the round number, so a peer that gets an append needs no heartbeat.
 """
 
+from collections.abc import Container
 from typing import TYPE_CHECKING
 
 from kvstore.raft.messages import AppendRequest, Heartbeat, Message, SnapshotMeta, SnapshotOffer
@@ -42,10 +43,12 @@ def flush(core: Core) -> None:
             core.notice_wanted = True
 
 
-def commit_notices(core: Core) -> list[Message]:
+def commit_notices(core: Core, skipped: Container[ReplicaId] = ()) -> list[Message]:
     """Return heartbeats for the peers that have all committed entries but were not sent the commit index."""
-    core.notice_wanted = False
-    return [_heartbeat(core, peer, 0) for peer in core.peers if peer.commit_sent < core.commit <= peer.match]
+    owed = [peer for peer in core.peers if peer.commit_sent < core.commit <= peer.match]
+    notices: list[Message] = [_heartbeat(core, peer, 0) for peer in owed if peer.replica not in skipped]
+    core.notice_wanted = len(notices) < len(owed)
+    return notices
 
 
 def _heartbeat(core: Core, peer: Progress, round_number: int) -> Heartbeat:

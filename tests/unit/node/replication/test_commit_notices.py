@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvstore.node.replication import commit_notices
 from kvstore.node.replication.commit_notices import NOTICE_S
 from kvstore.raft.messages import Heartbeat
 from kvstore.store import commands
@@ -37,6 +38,14 @@ def test_followers_at_which_nobody_reads_get_few_notices(group: HostGroup) -> No
 
 
 def test_a_follower_with_a_watch_applies_every_write_promptly(group: HostGroup) -> None:
+    group[N2].host.on_applied[SHARD] = lambda: None
+    for number in range(40):
+        write(group, number)
+        assert group[N2].replica().machine.applied == group[N1].replica().machine.applied
+
+
+def test_a_watch_at_a_follower_waits_for_no_timer(group: HostGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(commit_notices, "NOTICE_S", 60.0)
     group[N2].host.on_applied[SHARD] = lambda: None
     for number in range(40):
         write(group, number)
