@@ -13,7 +13,7 @@ import msgspec
 
 from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.errors import Fatal
-from kvstore.node.leases.deletion import delete_keys, shards_with_keys
+from kvstore.node.leases.deletion import DEADLINE_S, REPORT_S, delete_keys, report_done, shards_with_keys
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
@@ -29,10 +29,9 @@ NODE_KEYS: Final = 100
 SLICE_MIN: Final = 20
 GENERATIONS_MAX: Final = 100
 """The maximum number of ended generations that one call of `_delete_slice` handles."""
-DEADLINE_S: Final = 2.0
 SKIP_S: Final = 2.0
-REVOKER_S: Final = 1.0
-"""For this long after a revoke, this module leaves the keys alone: the revoke request deletes them itself."""
+REVOKER_S: Final = 2 * REPORT_S
+"""For this long after a revoke, this module leaves the keys alone: the request deletes and reports them."""
 BACK_OFF_S: Final = 0.1
 BACK_OFF_MAX_S: Final = 1.6
 
@@ -46,7 +45,12 @@ class _Home(msgspec.Struct):
     until: float = 0.0
     back_off_s: float = 0.0
     first_seen: dict[int, float] = {}
-    """The time at which each revoked generation was first seen. `REVOKER_S` counts from it."""
+    """When each revoked generation of this walk through the list was first seen. `REVOKER_S` counts from
+    then."""
+    seen_before: dict[int, float] = {}
+    """The same for the previous walk."""
+    has_young: bool = False
+    """The last page had a revoke that is left alone. Backing off for that would delay expired leases."""
 
 
 class LeaseEnds:
@@ -77,7 +81,7 @@ class LeaseEnds:
         try:
             progress = await self._delete_slice(replica, home, room, now)
         finally:
-            if progress:
+            if progress or home.has_young:
                 home.back_off_s = 0.0
             elif home.after == 0:
                 home.back_off_s = min(max(BACK_OFF_S, 2 * home.back_off_s), BACK_OFF_MAX_S)
@@ -91,10 +95,14 @@ class LeaseEnds:
         except Fatal as error:
             replica.read_failed(error)
             rows = []
+        if home.after == 0:
+            home.seen_before, home.first_seen = home.first_seen, {}
+        home.has_young = False
         home.after = rows[-1].generation if len(rows) == GENERATIONS_MAX else 0
         by_shard: dict[ShardId, list[EndedGeneration]] = {}
         for row in rows:
             if row.kind == REVOKED and self._is_young(home, row.generation, now):
+                home.has_young = True
                 continue
             for shard in map(ShardId, row.shards):
                 by_shard.setdefault(shard, []).append((row.lease_id, row.generation, row.kind))
@@ -111,16 +119,15 @@ class LeaseEnds:
 
     @staticmethod
     def _is_young(home: _Home, generation: int, now: float) -> bool:
-        if len(home.first_seen) > 10 * GENERATIONS_MAX:
-            home.first_seen.clear()
-        return now - home.first_seen.setdefault(generation, now) < REVOKER_S
+        home.first_seen[generation] = home.seen_before.get(generation, now)
+        return now - home.first_seen[generation] < REVOKER_S
 
     async def _delete_on(
         self, home: ShardId, shard: ShardId, generations: list[EndedGeneration], limit: int, deadline: float
     ) -> int:
         deletion = await delete_keys(self._router, home, shard, generations, limit, deadline, self._skipped)
         self._skipped.update(dict.fromkeys(deletion.unreachable, self._host.runtime.now() + SKIP_S))
-        return deletion.progress
+        return deletion.deleted + await report_done(self._router, home, deletion.done, deadline)
 
 
 def _report(done: Promise[None]) -> None:

@@ -7,7 +7,9 @@ import pytest
 from kvstore.base.runtime.promises import spawn
 from kvstore.node.leases.keepalive import Leases
 from kvstore.store import commands
+from kvstore.store.format.keys import HOME_SHARD
 from kvstore.store.leases import ops as lease_commands
+from kvstore.store.leases.apply import REVOKED
 from tests.support.host_group import N1, N2, HostedNode, HostGroup
 from tests.support.shares import few
 
@@ -81,6 +83,48 @@ def test_a_revoke_that_nobody_follows_up_is_finished_by_the_leader() -> None:
         _put(group, shard, b"a%d" % shard)
     group.write(N1, lease_commands.Revoke(L, generation), shard=_home(group)).wait()
     group.run_until(lambda: _count(group) == 0 and _is_acknowledged(group), 3.0)
+
+
+def _leased_at_home(group: HostGroup, lease_ids: list[bytes], ttl_ms: int) -> list[int]:
+    """Grants leases with a key each in shard 0, and returns their generations."""
+    ops = [
+        op
+        for each in lease_ids
+        for op in (lease_commands.Grant(each, ttl_ms), commands.put(each, b"", lease=each))
+    ]
+    return [result[1] for result in _run(group, ops)[::2]]
+
+
+def _run(group: HostGroup, ops: list[Any]) -> list[Any]:
+    node = group[N1]
+    written = node.router.write(node.router.shards()[0], commands.encode(None, ops), False, node.now + 5)
+    group.run_until(lambda: written.is_done)
+    return written.result().result.results
+
+
+@pytest.mark.slow
+def test_thousands_of_revokes_that_nobody_follows_up_are_finished_too() -> None:
+    group, lease_ids = _led(), [b"l%d" % number for number in range(2_500)]
+    _run(
+        group,
+        [*map(lease_commands.Revoke, lease_ids, _leased_at_home(group, lease_ids, 600_000), strict=True)],
+    )
+    group.run_until(lambda: _count(group) == 0, 20.0)
+
+
+def test_steady_revokes_do_not_delay_the_keys_of_an_expired_lease() -> None:
+    group, ttl_ms = _led(), 4_000
+    ends_at = group[N1].now + ttl_ms / 1000
+    _leased_at_home(group, [L], ttl_ms)
+    unreported: list[int] = []
+    while group[N1].now < ends_at + 0.4:
+        [generation] = _leased_at_home(group, [b"brief"], 60_000)
+        ended = lease_commands.Ended([(b"brief", generation, REVOKED)], 1)
+        done = lease_commands.ShardDone([(each, HOME_SHARD) for each in unreported])
+        _run(group, [lease_commands.Revoke(b"brief", generation), ended, *[done] * bool(unreported)])
+        unreported = [generation]
+        group.run(0.1)
+    assert _count(group) == 0
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ import pytest
 
 from kvstore.base.runtime.promises import spawn
 from kvstore.errors import NoLeader, OutcomeUnknown
+from kvstore.node.leases.deletion import REPORT_S
 from kvstore.node.leases.keepalive import HORIZON_MS
 from kvstore.store import commands
 from kvstore.store.leases import ops as lease_commands
@@ -381,6 +382,7 @@ def test_a_revoke_has_deleted_all_keys_when_it_answers(node: ApiNode) -> None:
     assert (reply.status, reply.content) == (200, {"lease": "mine", "revoked": True})
     assert [node.value(key) for key in (*attached, "stays")] == [None, None, b"v"]
     node.problem(node.ask("DELETE", "/v1/leases/mine"), 404, "lease-not-found")
+    node.runtime.run(REPORT_S + 0.1)
     assert not any(machine.has_lease_ends for machine in node.router.machines.values())
 
 
