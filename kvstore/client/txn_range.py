@@ -13,7 +13,7 @@ from kvstore.client.transactions import attempt
 from kvstore.client.transport.plan import Plan
 from kvstore.spans import Span, Spans, unreserved
 
-CHECK_EVERY_PAGES = 3
+CHECK_EVERY_PAGES = 2
 """A scan asks this often whether its rows still fit a transaction, so that a huge one is refused quickly."""
 
 
