@@ -419,6 +419,9 @@ class StubCluster:
     def is_standby(self) -> bool:
         return False
 
+    def is_promoted(self) -> bool:
+        return False
+
     def knows_a_data_shard(self) -> bool:
         return True
 

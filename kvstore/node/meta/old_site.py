@@ -18,10 +18,6 @@ class SwitchedAway(NotReady):
     """Callers see `not-ready`, after which clients of every release try their other addresses."""
 
 
-class OnStandby(NotReady):
-    """Callers see `not-ready` too."""
-
-
 def refusal(successor: str) -> SwitchedAway:
     detail = f"a switchover has replaced this cluster by {successor}, so its data is old"
     return SwitchedAway(detail, reason="switched-away")

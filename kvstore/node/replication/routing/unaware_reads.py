@@ -4,6 +4,9 @@ The ports ask whether old data will do only when a request arrives. A node that 
 cluster became a standby learns that from the next report of a leader (`shard_facts.py`), and may find the
 leader sooner. So a read that was let in without that knowledge fails if the replica that answers it is a
 standby's. Another node says so in its reply.
+
+No read fails once the node knows of a promotion: all shards then have the last cut, and the promotion itself
+must read those that it has not opened yet.
 """
 
 from collections.abc import Callable
@@ -19,11 +22,15 @@ FROM_STANDBY: Final = "standby"
 """A field of the `ForwardReply` to a read."""
 
 
+class OnStandby(NotReady):
+    """A standby has refused a read. Callers see `not-ready`."""
+
+
 class UnawareReads:
     def __init__(self, host: Host) -> None:
         self._host = host
         self.is_known: Callable[[], bool] = bool
-        """Whether the ports take the cluster for a standby."""
+        """Whether the ports take the cluster for a standby, or know that it has been promoted."""
 
     def guard(self, call: BaseCall[Any]) -> None:
         """Call this for each call of a shard that this node does not lead."""
@@ -55,5 +62,6 @@ class _Guard:
         self.done(answer, error)
 
 
-def _refusal() -> NotReady:
-    return NotReady("this cluster has become a standby: ask again", retry_after=0)
+def _refusal() -> OnStandby:
+    detail = "this cluster has become a standby, and serves only reads that ask for stale data: ask again"
+    return OnStandby(detail, retry_after=0)

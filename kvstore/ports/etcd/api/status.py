@@ -4,7 +4,8 @@ import logging
 from typing import Final
 
 from kvstore import errors
-from kvstore.node.meta.old_site import OnStandby, SwitchedAway
+from kvstore.node.meta.old_site import SwitchedAway
+from kvstore.node.replication.routing.unaware_reads import OnStandby
 
 log = logging.getLogger("kvstore.ports.etcd.status")
 

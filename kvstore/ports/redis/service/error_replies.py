@@ -4,6 +4,7 @@ from typing import Final
 
 from kvstore import phrases
 from kvstore.errors import DiskFull, NotApplied, OutcomeUnknown, ReadOnly
+from kvstore.node.replication.routing.unaware_reads import OnStandby
 from kvstore.node.telemetry.audit import OK, UNKNOWN
 from kvstore.ports.redis.engine.database import READ_ONLY
 from kvstore.ports.redis.engine.replies import Error, encode
@@ -24,6 +25,8 @@ def reply_for(error: BaseException) -> bytes:
         return error_reply(f"OOM {error.detail}" if "max" in error.fields else OOM)
     if isinstance(error, ReadOnly):
         return error_reply(READ_ONLY)
+    if isinstance(error, OnStandby):
+        return error_reply(f"MASTERDOWN {error.detail}")
     if isinstance(error, OutcomeUnknown):
         return error_reply(f"{phrases.OUTCOME_UNKNOWN}: {error}")
     code = "TRYAGAIN" if isinstance(error, NotApplied) and error.retryable else "ERR"

@@ -8,9 +8,9 @@ from kvstore.errors import KvError
 from kvstore.ports.etcd.api.status import UNAVAILABLE
 from kvstore.ports.etcd.transport.monitoring import health
 from kvstore.ports.redis.resp.port import RedisPort
-from tests.sim.stages.copied_standby import all_at, copied, etcd
+from tests.sim.stages.copied_standby import all_at, copied, etcd, redis_row
 from tests.sim.stages.script import N1, N2, N3
-from tests.sim.stages.standby import Standby, age_of, content_of, cut
+from tests.sim.stages.standby import CHECKED, Standby, age_of, content_of, cut, keys
 from tests.sim.stages.two_sites import TwoSites
 from tests.support.redis_calls import PortClient
 from tests.support.shares import few_slow
@@ -121,19 +121,23 @@ def test_a_started_node_without_data_serves_no_default_read_before_it_knows_its_
     assert standby.get(name, "k0").status == (200 if is_promoted else 503)
 
 
-@pytest.mark.parametrize("seed", few_slow(range(6), 1))
-@pytest.mark.parametrize("was_down", [True, False])
-def test_a_node_that_was_away_when_its_cluster_became_a_standby_serves_no_default_read(was_down, seed):
+def with_unaware_n3(was_down, rows, seed=1):
     standby = Standby(seed=seed, shards=2)
     standby.asks_for_stale = False
     standby.lead(N1, 0, 1)
     standby.kill(N3) if was_down else standby.part(N3, N1, N2)
     standby.run(3.0)
     standby.claim()
-    standby.feed(all_at("1"), cut(1))
+    standby.feed(rows, cut(1))
     if was_down:
         standby.restart(N3)
-    reads = []
+    return standby
+
+
+@pytest.mark.parametrize("seed", few_slow(range(6), 1))
+@pytest.mark.parametrize("was_down", [True, False])
+def test_a_node_that_was_away_when_its_cluster_became_a_standby_serves_no_default_read(was_down, seed):
+    standby, reads = with_unaware_n3(was_down, all_at("1"), seed), []
     for step in range(300):
         if step == 20 + 7 * seed:
             standby.mend()
@@ -141,6 +145,37 @@ def test_a_node_that_was_away_when_its_cluster_became_a_standby_serves_no_defaul
         standby.run(0.005)
     standby.run(6.0)
     assert {each.status for each in reads} == {503}
+
+
+@pytest.mark.parametrize("was_down", [True, False])
+def test_such_a_node_serves_no_redis_read_either(was_down):
+    standby = with_unaware_n3(was_down, keys(redis_row(b"r", b"old")))
+    process = standby.process(N3)
+    port = process.redis_port or RedisPort(process.api.service.backend, process.redis.service)
+    listed = standby.send(N3, "GET", "/v1/redis/0/keys")
+    client = PortClient(port, lambda: (standby.run(0.1), standby.mend(), standby.run(2.0)))
+    assert "MASTERDOWN" in str(client.send("GET r"))
+    assert listed.status == 503
+
+
+@pytest.mark.parametrize("name", few_slow([N1, N2, N3], 1))
+def test_any_node_finishes_a_promotion_whose_node_has_crashed(name):
+    standby = Standby(shards=16)
+    standby.claim()
+    standby.feed(all_at("1"), cut(1))
+    standby.run(2.0)
+
+    def following_count():
+        return sum(standby.replica(standby.leader(each), each).machine.is_standby for each in range(16))
+
+    standby.send(N1, "POST", f"/v1/cluster/promote?after={CHECKED}")
+    standby.run_until(lambda: following_count() < 16, 5.0, "a shard is promoted")
+    standby.kill(N1)
+    standby.restart(N1)
+    standby.run(10.0)
+    assert following_count()
+    assert content_of(standby.ask(name, "POST", "/v1/cluster/promote"))["done"]
+    assert not following_count()
 
 
 def test_the_route_promotes_only_once_the_sources_changes_have_stopped():

@@ -32,6 +32,7 @@ from kvstore.errors import (
 )
 from kvstore.node.replication.calls import Done, UnloggedAnswer
 from kvstore.node.replication.routing.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
+from kvstore.node.replication.routing.unaware_reads import OnStandby
 from kvstore.ports.redis.engine.commands.streams.entries import has_block_option
 from kvstore.ports.redis.engine.requests import OBJECT_BYTES
 from kvstore.ports.redis.engine.table import COMMANDS, Command
@@ -303,7 +304,8 @@ class Sender:
                 break
             if isinstance(answer, KvError):
                 may_have_run |= request.identity is not None and not isinstance(answer, NotApplied)
-                if not isinstance(answer, _TEMPORARY_ERRORS):
+                # Only the connection can tell whether a standby's data will do.
+                if isinstance(answer, OnStandby) or not isinstance(answer, _TEMPORARY_ERRORS):
                     return _final_error(answer, may_have_run or is_blocked)
                 closed = answer if isinstance(answer, NotReady) else closed
                 pause_s = RETRY_S if now() < deadline else LATE_RETRY_S
