@@ -16,7 +16,7 @@ from kvstore.store.kv.ops import ExpireUntil, LowerHistoryBound, PutOptions, Ran
 from kvstore.store.leases.ops import Grant
 from kvstore.store.locks.ops import Free, Poll, Renew, Stamp, Wait
 from kvstore.store.long_outages import LongOutage
-from kvstore.store.majority_loss.ops import SkipGenerations
+from kvstore.store.majority_loss.ops import BeginRecovery, RevokeRevived, SkipGenerations
 from kvstore.store.outages import Outage
 from kvstore.store.queues import ops as queues
 from kvstore.store.redis.ops import ExpireAndNotify, Write
@@ -196,6 +196,9 @@ SKIP_OPS: dict[str, commands.Op] = {
     "generations-skip": SkipGenerations(900),
     "generations-skip-fewer": SkipGenerations(5),
     "generations-grant": Grant(b"l", 1_000),
+    "revived-while-open": RevokeRevived(b"id", [(b"l", 901)]),
+    "revived-recovery": BeginRecovery(b"id"),
+    "revived-revoke": RevokeRevived(b"id", [(b"l", 900), (b"l", 901)]),
 }
 COUNT = tree.Range(b"a", b"z", limit=1)
 INDEX_OPS: dict[str, commands.Op] = {

@@ -70,6 +70,9 @@ def recover(settings: Settings, dead: tuple[str, ...], avoids_wrong: bool, is_su
             if is_sure and not gone and (is_needed or _all_have_leaders(driver)):
                 # An earlier run may have opened all shards, and not yet deleted the keys of lost leases.
                 leases = _step(driver, "open").get("leases")
+            elif is_sure and not gone:
+                reason = "a shard has no leader; repeat the command once all have one"
+                leases = {"deleted_keys": 0, "revoked_leases": 0, "skipped": reason}
         finally:
             if not is_table:
                 settings.show({**plan, "torn": torn, "leases": leases})

@@ -5,15 +5,16 @@ grant, or the registration of a key's shard. That shard may have lost the deleti
 nothing would ever delete them. So the keys of a lease that does not exist are deleted, and the shards of the
 other keys are registered again.
 
-The home may also have lost the end of a lease, which then lives again without its keys. Its renewals would
-hide that from the holder. So it is revoked if another shard has its tombstone, and thus refuses its keys. A
-higher generation elsewhere proves nothing: a recovery below level 10 lets the home count lower ones again.
-
-This can run beside clients, and be repeated, because a key is listed before its home is asked. It runs once
+That can run beside clients, and be repeated, because a key is listed before its home is asked. It runs once
 the shards serve, because a transaction may lock such a key until then.
+
+The home may also have lost the end of a lease, which then lives again without its keys. Its renewals would
+hide that from the holder. So it is revoked if another shard has its tombstone, or knows a later grant. This
+is done only while the home is closed: afterwards it may issue the lost generations again, below level 10.
 """
 
-from collections.abc import AsyncIterator
+import logging
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -22,16 +23,18 @@ from kvstore.node.majority_loss.closed_shards import ClosedShards
 from kvstore.store.format.keys import HOME_SHARD
 from kvstore.store.leases.apply import EXPIRED
 from kvstore.store.leases.ends import KEYS_MAX
-from kvstore.store.leases.ops import HOME_PREFIX, Attach, Ended, EndedGeneration, Revoke
+from kvstore.store.leases.ops import HOME_PREFIX, Attach, Ended, EndedGeneration
 from kvstore.store.leases.queries import LeaseUse, LeaseUses
-from kvstore.store.majority_loss.ops import SkipGenerations
+from kvstore.store.majority_loss.ops import RevokeRevived, SkipGenerations
 from kvstore.store.majority_loss.queries import Generations
-from kvstore.store.restore.apply import OPEN
+from kvstore.store.restore.apply import OPEN, SETTLING
 from kvstore.store.restore.queries import FindRestore
 from kvstore.store.results import LEASE_NOT_FOUND
 from kvstore.store.standby.queries import FindStandby
-from kvstore.store.standby.state import FOLLOWING, standby_of
+from kvstore.store.standby.state import FOLLOWING, MIRRORED_GENERATION, standby_of
 from kvstore.types import ShardId
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -56,29 +59,58 @@ async def skip_generations(shards: ClosedShards, revision: int) -> None:
     await gather([spawn(shards.write(each, SkipGenerations(revision))) for each in shards.all])
 
 
+async def revoke_revived(shards: ClosedShards, report: LeaseReport) -> None:
+    """Call this before the shards open."""
+    if (closed := await shards.closed()) and not await _is_being_copied(shards):
+        await gather(
+            spawn(_revoke_by(shards, shard, closed, report, are_ended=are_ended))
+            for shard in shards.all
+            for are_ended in (True, False)
+        )
+
+
 async def match_keys(shards: ClosedShards, report: LeaseReport) -> bool:
-    """Adds its work to `report`. Returns False while a transaction locks a key whose lease is lost."""
-    if any(await gather([spawn(_is_being_copied(shards, each)) for each in shards.all])):
+    """Returns False while a transaction locks a key whose lease is lost."""
+    if await _is_being_copied(shards):
         report.skipped = "the cluster is a standby, or a restore is unfinished"
         return True
-    for shard in shards.all:  # One by one, so that a lease with several tombstones counts once.
-        await _revoke_revived(shards, shard, report)
     return all(await gather([spawn(_match_shard(shards, each, report)) for each in shards.all]))
 
 
-async def _is_being_copied(shards: ClosedShards, shard: ShardId) -> bool:
+async def _is_being_copied(shards: ClosedShards) -> bool:
     """A restore or a mirror may send a key before its lease."""
-    if (await shards.read(shard, FindRestore())).value.state != OPEN:
+    restores = await gather(shards.read(each, FindRestore()) for each in shards.all)
+    if any(each.value.state not in (OPEN, SETTLING) for each in restores):
         return True
-    return standby_of((await shards.read(shard, FindStandby())).value.standby).phase == FOLLOWING
+    standbys = await gather(shards.read(each, FindStandby()) for each in shards.all)
+    return any(standby_of(each.value.standby).phase == FOLLOWING for each in standbys)
 
 
-async def _revoke_revived(shards: ClosedShards, shard: ShardId, report: LeaseReport) -> None:
-    async for page in _pages(shards, shard, are_ended=True):
-        for home, lease_id, generation, use in page:
-            if use is not None and use.generation == generation:
-                await shards.propose(home, Revoke(lease_id, generation))
-                report.revoked_leases += 1
+async def _revoke_by(
+    shards: ClosedShards,
+    shard: ShardId,
+    closed: Mapping[ShardId, bytes],
+    report: LeaseReport,
+    *,
+    are_ended: bool,
+) -> None:
+    """Revokes the leases that the tombstones or the keys of `shard` show to have ended."""
+    async for page in _pages(shards, shard, are_ended=are_ended):
+        home, revived = page[0].home, []
+        for _, lease_id, generation, use in page:
+            if use and (
+                _order(use.generation) < _order(generation) or (are_ended and use.generation == generation)
+            ):
+                revived.append((lease_id, use.generation))
+        if revived and home in closed:
+            count = (await shards.write(home, RevokeRevived(closed[home], revived))).count
+            report.revoked_leases += count
+            log.warning("shard=%d has revoked %d leases whose end it had lost", home, count)
+
+
+def _order(generation: int) -> int:
+    """A mirrored lease is older than all that the promoted cluster has granted."""
+    return 0 if generation >= MIRRORED_GENERATION else generation
 
 
 async def _match_shard(shards: ClosedShards, shard: ShardId, report: LeaseReport) -> bool:
@@ -94,7 +126,8 @@ async def _match_shard(shards: ClosedShards, shard: ShardId, report: LeaseReport
 
 
 async def _pages(shards: ClosedShards, shard: ShardId, *, are_ended: bool) -> AsyncIterator[list[_Found]]:
-    """Yields the generations of which `shard` has tombstones or keys, and whose home is another shard."""
+    """Yields the generations of which `shard` has tombstones or keys, and whose home is another shard. A
+    page has one home."""
     after = (b"", 0)
     while page := (await shards.read(shard, Generations(are_ended, *after))).value:
         after = page[-1]
@@ -122,8 +155,9 @@ async def _delete_keys(
 ) -> bool:
     while ended:
         result = await shards.write(shard, Ended(ended, KEYS_MAX))
-        report.deleted_keys += result.deleted
         ended = [each for each, is_finished in zip(ended, result.finished, strict=True) if not is_finished]
         if not result.deleted:
             break
+        report.deleted_keys += result.deleted
+        log.warning("shard=%d has deleted %d keys whose leases were lost", shard, result.deleted)
     return not ended

@@ -13,7 +13,16 @@ watch positions and cursors are refused.
 from msgspec.structs import replace
 
 from kvstore.store.format import keys
-from kvstore.store.majority_loss.ops import BeginRecovery, EndRecovery, Settle, SettleResult, SkipGenerations
+from kvstore.store.leases.apply import REVOKED, end, find_generation
+from kvstore.store.majority_loss.ops import (
+    BeginRecovery,
+    EndRecovery,
+    RevokedCount,
+    RevokeRevived,
+    Settle,
+    SettleResult,
+    SkipGenerations,
+)
 from kvstore.store.ops import applies, apply_op
 from kvstore.store.restore.apply import EMPTYING, OPEN, SETTLING
 from kvstore.store.restore.ops import StateResult
@@ -57,6 +66,16 @@ def _apply_settle(batch: WriteBatch, op: Settle) -> Steps[SettleResult | Refusal
 def _apply_skip(batch: WriteBatch, op: SkipGenerations) -> Ok:
     batch.writes[keys.LEASE_GENERATION] = max(batch.get(keys.LEASE_GENERATION) or b"", keys.number(op.last))
     return Ok(OK)
+
+
+@applies(RevokeRevived)
+def _apply_revoke_revived(batch: WriteBatch, op: RevokeRevived) -> RevokedCount:
+    count = 0
+    for lease_id, generation in op.generations if batch.restoring.is_settled_by(op.recovery_id) else ():
+        if lease := find_generation(batch, lease_id, generation):
+            end(batch, lease_id, lease, REVOKED)
+            count += 1
+    return RevokedCount(OK, count)
 
 
 @applies(EndRecovery)

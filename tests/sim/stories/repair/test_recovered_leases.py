@@ -89,6 +89,35 @@ def test_below_its_level_the_recovery_leaves_those_keys():
     assert "feature level" in done(script, "open")["leases"]["skipped"]
 
 
+def recover_as_below_level_10(script):
+    steps = {
+        "match_keys": AsyncMock(return_value=True),
+        "skip_generations": AsyncMock(),
+        "revoke_revived": AsyncMock(),
+    }
+    with patch.multiple("kvstore.node.majority_loss.steps", **steps):
+        recover_from_n1(script)
+
+
+def test_a_repeat_spares_a_new_lease_that_has_the_generation_of_a_tombstone():
+    script = started()
+    lease, key = lease_in(script, HOME), script.cluster.key_in(HOME, "key")
+    leave_behind(script, HOME)
+    grant(script, lease)
+    attach(script, lease, script.cluster.key_in(OTHER, "old"))
+    revoke(script, lease, N2)
+    script.run(0.2)
+    recover_as_below_level_10(script)
+    grant(script, lease, N1)
+    attach(script, lease, key, N1)
+    done(script, "open")
+    script.run(3.0)
+    assert (script.ask(N1, "PUT", f"/v1/leases/{lease}/keepalive").status, script.value(N1, key)) == (
+        200,
+        "v",
+    )
+
+
 def test_a_repeat_at_the_higher_level_spares_a_lease_that_was_granted_again_meanwhile():
     script = started()
     lease, (old, new) = lease_in(script, HOME), (script.cluster.key_in(OTHER, each) for each in "ab")
@@ -97,9 +126,7 @@ def test_a_repeat_at_the_higher_level_spares_a_lease_that_was_granted_again_mean
     grant(script, lease)
     attach(script, lease, old)
     script.run(0.2)
-    steps = "kvstore.node.majority_loss.steps"
-    with patch.multiple(steps, match_keys=AsyncMock(return_value=True), skip_generations=AsyncMock()):
-        recover_from_n1(script)
+    recover_as_below_level_10(script)
     grant(script, lease, N1)
     attach(script, lease, new, N1)
     assert done(script, "open")["leases"] == {"deleted_keys": 1, "revoked_leases": 0, "skipped": None}
@@ -128,12 +155,13 @@ def test_a_key_whose_home_has_forgotten_its_shard_ends_with_the_lease(is_full):
     assert script.value(N1, key) is None
 
 
-@pytest.mark.parametrize("is_granted_again", [False, True])
-def test_a_lease_whose_end_was_lost_does_not_live_on_without_its_keys(is_granted_again):
+@pytest.mark.parametrize(("has_key", "is_granted_again"), [(True, False), (True, True), (False, True)])
+def test_a_lease_whose_end_was_lost_does_not_live_on_without_its_keys(has_key, is_granted_again):
     script = started()
     lease, key = lease_in(script, HOME), script.cluster.key_in(OTHER, "key")
     grant(script, lease)
-    attach(script, lease, key)
+    if has_key:
+        attach(script, lease, key)
     script.run(0.2)
     leave_behind(script, HOME)
     revoke(script, lease, N2)

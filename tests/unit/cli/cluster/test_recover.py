@@ -111,6 +111,7 @@ def test_shards_that_wait_for_a_leader_are_not_asked_for_their_leases(run: Run, 
     shown = run("cluster", "recover", "--dead", "n2", "--yes")
     assert (shown.exit_code, steps.names()) == (0, ["plan"])
     assert "kvctl doctor" in shown.stderr
+    assert "lost leases were not looked for: a shard has no leader; repeat" in shown.stderr
 
 
 @pytest.mark.slow
