@@ -24,6 +24,8 @@ class TxnPart:
         """The else-ops and the then-ops, in this order so that `branches[succeeded]` is the branch that
         runs."""
         self.positions: tuple[list[int], list[int]] = ([], [])
+        self.got: tuple[list[bytes], list[bytes]] = ([], [])
+        """The keys of each branch's gets."""
         self.leases: list[bytes] = []
         """The ids of the leases that this shard's puts use."""
 
@@ -32,20 +34,12 @@ class TxnPart:
         return (self.compares, self.branches[1], self.branches[0])
 
     @property
-    def is_pure(self) -> bool:
-        return all(isinstance(op, Get) for branch in self.branches for op in branch)
-
-    @property
     def read_keys(self) -> list[bytes]:
-        return [*(compare.key for compare in self.key_compares), *self.got(True), *self.got(False)]
+        return [*(compare.key for compare in self.key_compares), *self.got[True], *self.got[False]]
 
     @property
     def key_compares(self) -> list[Compare]:
         return [compare for compare in self.compares if compare.field != COUNT]
-
-    def got(self, branch: bool) -> list[bytes]:
-        """The keys of a branch's gets."""
-        return [op.key for op in self.branches[branch] if isinstance(op, Get)]
 
 
 FAILING: Final[Parts] = ([Compare(b"\x00", COUNT, OPERATORS["eq"], RangeOperand(0, [], 1))], [], [])
@@ -64,6 +58,10 @@ class TxnPlan:
         """The keys that either branch writes, without those of queues."""
         self.ranges: list[Compare] = []
         """The compares of counts, by their positions."""
+        self.is_pure = True
+        """It only reads, so running it twice is harmless."""
+        self.acknowledges = False
+        """Its then-branch acknowledges a job."""
         self.is_hopeless = False
         """A read has shown that a compare is false, and there is no else-branch."""
 
@@ -75,10 +73,6 @@ class TxnPlan:
     def is_exempt(self) -> bool:
         """Whether it passes the write queues, because it only reads or acknowledges a job."""
         return self.is_pure or self.acknowledges
-
-    @property
-    def acknowledges(self) -> bool:
-        return any(isinstance(op, Complete) for part in self.parts.values() for op in part.branches[True])
 
     def add_compare(self, shard: ShardId, compare: Compare) -> None:
         self.parts[shard].compares.append(compare)
@@ -103,14 +97,14 @@ class TxnPlan:
         part.branches[branch].append(op)
         part.positions[branch].append(self.counts[branch])
         self.counts[branch] += 1
+        if isinstance(op, Get):
+            part.got[branch].append(op.key)
+            return
+        self.is_pure = False
+        self.acknowledges |= branch and isinstance(op, Complete)
         lease = lease_of(op)
         if lease is not None and lease not in part.leases:
             part.leases.append(lease)
-
-    @property
-    def is_pure(self) -> bool:
-        """Whether the transaction only reads, so that running it twice is harmless."""
-        return all(part.is_pure for part in self.parts.values())
 
     def positions_of(self, shard: ShardId, result: TxnResult) -> list[int]:
         """Return the index in the complete branch of each op that a shard's result lists.

@@ -105,7 +105,7 @@ class UnloggedTxns:
             raise txn_error(None, [NOT_A_NUMBER, undefined_keys[0]], True)
         results = {
             shard: TxnResult(
-                OK, revisions[shard], [[OK, items[key]] for key in part.got(not failed)], not failed
+                OK, revisions[shard], [[OK, items[key]] for key in part.got[not failed]], not failed
             )
             for shard, part in plan.parts.items()
         }
@@ -242,7 +242,7 @@ class _Look(NamedTuple):
 
 def _query_of(part: TxnPart, since: int | None) -> ReadKeys:
     valued = (compare.key for compare in part.compares if compare.field in NEEDS_VALUE)
-    whole = dict.fromkeys((*part.got(True), *part.got(False), *valued))
+    whole = dict.fromkeys((*part.got[True], *part.got[False], *valued))
     bare = [key for key in dict.fromkeys(part.read_keys) if key not in whole]
     ranges = [(counted.spans, counted.wanted + 1) for _, counted in ranges_in(part.compares)]
     return ReadKeys([*whole], bare, since, ranges)

@@ -258,9 +258,10 @@ class Intents:
     def _lock(self, txid: bytes, record: Prepared) -> None:
         for key in record.shared:
             others = self.locks[key].holders if key in self.locks else ()
-            self._set(key, KeyLock(False, (*others, txid)))
-        for key in record.exclusive:
-            self._set(key, KeyLock(True, (txid,)))
+            self.locks[key] = KeyLock(False, (*others, txid))
+        self.locks |= dict.fromkeys(record.exclusive, KeyLock(True, (txid,)))
+        self.exclusive_count += len(record.exclusive)
+        self._written = None
         if spans := record.spans:
             self._lock_spans(txid, spans)
 
@@ -272,22 +273,18 @@ class Intents:
     def unlock(self, txid: bytes, record: Prepared) -> None:
         """Releases the transaction's locks. The caller must replace its record."""
         self._remember()
-        for key in (*record.shared, *record.exclusive):
-            lock = self.locks[key]
-            left = tuple(holder for holder in lock.holders if holder != txid)
-            self._set(key, KeyLock(lock.is_exclusive, left))
+        for key in record.shared:
+            if left := tuple(holder for holder in self.locks.pop(key).holders if holder != txid):
+                self.locks[key] = KeyLock(False, left)
+        for key in record.exclusive:
+            del self.locks[key]
+        self.exclusive_count -= len(record.exclusive)
+        self._written = None
         if self._spans_by_holder.pop(txid, None):
             self.spans = Spans(chain.from_iterable(self._spans_by_holder.values()))
         if record.identity is not None:
             self._identities.pop((record.identity.session, record.identity.sequence), None)
         self.releases += 1
-
-    def _set(self, key: bytes, lock: KeyLock) -> None:
-        old, self._written = self.locks.pop(key, None), None
-        self.exclusive_count += lock.is_exclusive and bool(lock.holders)
-        self.exclusive_count -= old is not None and old.is_exclusive
-        if lock.holders:
-            self.locks[key] = lock
 
     def holds(self, key: bytes) -> bool:
         """Whether a lock forbids to write the key."""

@@ -11,11 +11,12 @@ from kvstore.node.replication.txn_waiters import TxnWaiters
 from kvstore.store import MemoryEngines, commands
 from kvstore.store.kv.queries import Get
 from kvstore.store.txn import ops as txn_commands
-from kvstore.store.txn.intents import Intents, KeyLock, Pending
+from kvstore.store.txn.intents import Intents, Pending, Prepared
 from kvstore.types import ShardId
 from tests.support.sim_files import SimFiles
 
 SHARD = ShardId(0)
+HOLDS_A = Prepared(9, 0, [(0, 9)], [], [], [True, None, None], [], [b"a"], None)
 NO_LOCKS = Intents(MemoryEngines(SimFiles()).open("t"))
 
 
@@ -39,15 +40,15 @@ class Caller:
 def intents() -> Intents:
     """`t` is prepared, and holds the key `a` exclusively."""
     made = Intents(MemoryEngines(SimFiles()).open("t"))
-    made._set(b"a", KeyLock(True, (b"t",)))
+    made._lock(b"t", HOLDS_A)
     made.pending[b"t"] = Pending(0, [[0, 9]], [True, None, None], False)
     return made
 
 
 def let_go(intents: Intents) -> None:
-    intents._set(b"a", KeyLock(True, ()))
+    intents.unlock(b"t", HOLDS_A)
     del intents.pending[b"t"]
-    intents.releases += 1
+    intents.settle()
 
 
 def put(key: bytes, caller: Caller, deadline: float = 10.0, *, is_forwarded: bool = False) -> Call:
@@ -87,7 +88,7 @@ def test_reads_wait_for_the_writers_that_they_met_and_for_no_later_one(intents: 
     waiting.hold_read(read, frozenset((b"t",)))
     assert waiting.take_free(intents) == ([], [])
     let_go(intents)
-    intents._set(b"a", KeyLock(True, (b"u",)))
+    intents._lock(b"u", HOLDS_A)
     intents.pending[b"u"] = Pending(0, [[0, 9]], [True, None, None], False)
     assert waiting.take_free(intents) == ([], [read])
 
