@@ -1,8 +1,9 @@
 """Lets long work pause, so that an entry of any size is applied in slices of bounded time and memory.
 
 A function that may take long is a generator. It reports its work to the write batch, and yields when the
-slice is used up: `if batch.spend(): yield`. Work is counted and not timed, and where an entry pauses has no
-effect on what it writes. `docs/internals/flow_control.md` says what others see of an unfinished entry.
+slice is used up: `if batch.spend(): yield`. Work is counted, and only slow reads are timed. Where an entry
+pauses has no effect on what it writes. `docs/internals/flow_control.md` says what others see of an unfinished
+entry.
 
 Each pause frees the large values that the entry has read or replaced. What remains in memory is bounded by
 the limits of requests: the values that the entry brings, a few records for each key that it changes, and
@@ -20,6 +21,8 @@ RECORD_WORK: Final = 4
 """The work of any other op, and of each key that an op compares or changes."""
 SLICE_BYTES: Final = 4 << 20
 """A slice is also used up by reading or replacing this many bytes of stored values."""
+SLICE_S: Final = 0.01
+"""It is also used up by waiting this long for slow reads of the disk."""
 BYTES_PER_WORK: Final = SLICE_BYTES // SLICE_WORK
 
 type Steps[T] = Generator[None, None, T]

@@ -12,6 +12,7 @@ entry's change record leads to them, and applying the entry again after a crash 
 """
 
 import heapq
+import math
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
@@ -36,7 +37,7 @@ from kvstore.store.format.records import (
     SealRecord,
 )
 from kvstore.store.journal import Event
-from kvstore.store.slices import BYTES_PER_WORK, RECORD_WORK, SLICE_WORK, Steps
+from kvstore.store.slices import BYTES_PER_WORK, RECORD_WORK, SLICE_S, SLICE_WORK, Steps
 from kvstore.types import LogIndex
 
 # Imported only for type checking, because these modules import this one.
@@ -213,6 +214,9 @@ class WriteBatch:
         reads. No iterator of `scan` may be open at a yield."""
         self.work += work
         return self.work >= self.pause_at
+
+    def on_slow_read(self, took_s: float) -> None:
+        self.pause_at -= math.ceil(self.slice_work * took_s / SLICE_S)
 
     def pause(self) -> dict[bytes, bytes | None]:
         """Ends a slice, and frees the large records that the batch has only read. It also writes large

@@ -19,7 +19,7 @@ GROUPS = {
     "Transactions": "kv_txn_",
     "Shards and replicas": "kv_shards kv_replication kv_keys kv_quarantined_ kv_state_hash_",
     "Raft and peers": "kv_raft_ kv_commit_ kv_apply_ kv_peer_",
-    "Disk": "kv_wal_ kv_storage_ kv_tablet_ kv_scrub_ kv_disk_ kv_history_",
+    "Disk": "kv_wal_ kv_storage_ kv_tablet_ kv_scrub_ kv_disk_ kv_history_ kv_slow_read_ kv_read_ahead_",
     "Work queues": "kv_queue_",
     "Quotas": "kv_quota_",
     "The node's process": (

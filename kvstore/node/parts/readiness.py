@@ -2,7 +2,7 @@
 
 from kvstore.base.config import Config
 from kvstore.base.encoding.cluster_status import TroubleCode
-from kvstore.node.health import JOIN_S, Check
+from kvstore.node.health import JOIN_S, Check, warning
 from kvstore.node.opening import Opening
 from kvstore.node.parts.replication import Replication
 from kvstore.node.replication.replica import Replica
@@ -19,7 +19,7 @@ class ReplicaReadiness:
         self._has_known_leaders = False
 
     def checks(self) -> list[Check]:
-        return [self._leaders_known(), self._caught_up(), self._restored()]
+        return [self._leaders_known(), self._caught_up(), self._restored(), self._expiry()]
 
     def is_joining(self) -> bool:
         return self._host.runtime.now() - self._opening.done_at < JOIN_S
@@ -77,6 +77,10 @@ class ReplicaReadiness:
                 behind.append(shard)
         detail = f"shards {behind} are catching up" if behind else ""
         return Check("caught_up", is_ok, detail, is_warning=is_ok and bool(behind))
+
+    def _expiry(self) -> Check:
+        """The other shards serve, and no other node could serve these. So this is only a warning."""
+        return warning("expiry", self._host.downtime.delay())
 
     def _restored(self) -> Check:
         closed = [replica.machine for replica in self._host.replicas.values() if replica.machine.is_closed]

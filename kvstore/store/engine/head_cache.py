@@ -70,6 +70,10 @@ class HeadCache:
         them miss."""
         budget.join(self)
 
+    def __contains__(self, record_key: bytes) -> bool:
+        """Whether `get` needs no engine."""
+        return not self.is_ahead and (record_key in self.young or record_key in self._old)
+
     def get(self, record_key: bytes) -> bytes | None:
         """Reads a record as of the last finished write batch. The read does not move the record to the young
         generation."""

@@ -5,8 +5,8 @@ A tablet is the database of one replica.
 - `write` is atomic and ordered: after a crash, a write is either complete or absent, and if it is complete,
   so are all earlier writes. It is *not* durable; the Raft log replays what a crash has lost.
 - `flush` makes all earlier writes durable. The Raft log may be cut only below what a flush has covered.
-- `flush`, `checkpoint` and `rewrite` block, and may run in a thread beside reads and writes. All other
-  methods must be called from one thread.
+- `flush`, `checkpoint`, `rewrite` and `warm` block, and may run in a thread beside reads and writes. All
+  other methods must be called from one thread.
 
 An engine raises `DiskFull` (nothing was written, and the call may be repeated) or `Fatal`. Among the latter,
 `Corrupt` means that stored data is inconsistent, and `DiskFailed` that the files are inaccessible.
@@ -18,6 +18,7 @@ from typing import Final, Protocol
 from kvstore.errors import Corrupt, DiskFailed
 from kvstore.files import Files, explained, join
 from kvstore.store.engine.change_index import ChangeIndexes
+from kvstore.store.engine.read_pace import ReadPace, ReadTimer
 
 MARKER_FILES: Final = {"rocksdb": "CURRENT", "memory": "tablet"}
 """For each value of `storage.engine`, a file that every flushed tablet of that kind contains."""
@@ -33,6 +34,7 @@ class TooManyDeleted(Exception):
 
 class Engine(Protocol):
     directory: str
+    timer: ReadTimer
 
     @property
     def engines(self) -> Engines:
@@ -43,6 +45,14 @@ class Engine(Protocol):
 
     def get_many(self, keys: list[bytes]) -> Sequence[bytes | None]:
         """Returns the values in the order of `keys`. Cheaper than calling `get` for each."""
+        ...
+
+    def is_cached(self, key: bytes) -> bool:
+        """Whether `get` would read no file. This reads none either."""
+        ...
+
+    def warm(self, keys: list[bytes]) -> Sequence[bytes | None]:
+        """Like `get_many`, but any number of threads may call it at once. After `close` it finds nothing."""
         ...
 
     def scan(
@@ -96,7 +106,7 @@ class Engine(Protocol):
         ...
 
     def close(self) -> None:
-        """Releases files and locks. Writes that were not flushed may be lost."""
+        """Waits for `warm`, and releases files and locks. Writes that were not flushed may be lost."""
         ...
 
 
@@ -106,6 +116,7 @@ class Engines(Protocol):
     kind: str
     """A key of `MARKER_FILES`."""
     change_indexes: ChangeIndexes
+    read_pace: ReadPace
 
     def open(self, directory: str) -> Engine:
         """Opens a tablet, or creates one if `directory` holds no records. Opening deletes the files that the

@@ -17,6 +17,7 @@ from kvstore.errors import Corrupt, DiskFailed, DiskFull
 from kvstore.files import Files, explained, is_full, join, read_atomic
 from kvstore.store.engine.change_index import ChangeIndexes
 from kvstore.store.engine.interface import MARKER_FILES
+from kvstore.store.engine.read_pace import ReadPace, ReadTimer
 
 MAGIC = b"KVTABLE1"
 FILE = MARKER_FILES["memory"]
@@ -26,6 +27,7 @@ class MemoryEngine:
     def __init__(self, engines: MemoryEngines, files: Files, directory: str) -> None:
         self.engines = engines
         self.directory = directory
+        self.timer = ReadTimer(engines.read_pace)
         self._files = files
         self._pairs: SortedDict[bytes, bytes] = SortedDict(load(files, directory))
         self._bytes = sum(len(key) + len(value) for key, value in self._pairs.items())
@@ -37,6 +39,12 @@ class MemoryEngine:
         return value
 
     def get_many(self, keys: list[bytes]) -> Sequence[bytes | None]:
+        return [self._pairs.get(key) for key in keys]
+
+    def is_cached(self, key: bytes) -> bool:
+        return True
+
+    def warm(self, keys: list[bytes]) -> Sequence[bytes | None]:
         return [self._pairs.get(key) for key in keys]
 
     def scan(
@@ -128,6 +136,7 @@ class MemoryEngines:
     def __init__(self, files: Files) -> None:
         self._files = files
         self.change_indexes = ChangeIndexes()
+        self.read_pace = ReadPace()
 
     def open(self, directory: str) -> MemoryEngine:
         return MemoryEngine(self, self._files, directory)

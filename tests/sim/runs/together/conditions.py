@@ -13,6 +13,7 @@ from tests.sim.runs.together.harm import COLD, FRESH_S
 from tests.sim.runs.together.part import Part
 from tests.sim.world import slow_apply
 from tests.sim.world.bad_blocks import DAMAGED, RIGHT, WRONG, mark_of
+from tests.sim.world.cold_disk import ColdDisk
 
 FREE_BYTES_MIN = 16 << 20
 FULL_BYTES, CRAMPED_BYTES = 8 << 20, 48 << 20
@@ -150,6 +151,21 @@ class SlowApply(Condition):
                 slow_apply.slow_down(process, self.rng.choice((300, 3_000)))
                 self._last_a_while(f"{name} applies slowly", name, lasts_s=(2.0, 8.0))
                 slow_apply.recover(process)
+
+
+class ColdReads(Condition):
+    """Again and again, the caches of a node are empty, and its disk's reads are slow."""
+
+    share = 0.3
+
+    def run(self) -> None:
+        name = self.site.some_node()
+        while self.site.goes_on(self.rng.uniform(0.1, 2)):
+            if process := self.cluster.processes.get(name):
+                disk = ColdDisk(process)
+                self._last_a_while(f"{name} reads slowly", name, lasts_s=(0.5, 3.0))
+                disk.end()
+                self.cluster.states["a thread has read ahead"] += disk.in_threads
 
 
 class BrokenLink(Condition):

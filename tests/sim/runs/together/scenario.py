@@ -75,6 +75,7 @@ PARTS: dict[str, type[Part]] = {
     "slow": conditions.Slow,
     "stalled": conditions.Stalled,
     "slow_apply": conditions.SlowApply,
+    "cold_reads": conditions.ColdReads,
     "broken_link": conditions.BrokenLink,
     "damage": conditions.DamagedBlock,
     "wrong_value": conditions.WrongValue,

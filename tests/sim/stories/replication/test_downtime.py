@@ -271,6 +271,21 @@ def test_a_successor_catches_up_although_it_has_not_applied_the_overdue_key(has_
 
 
 @pytest.mark.slow
+def test_readiness_and_the_log_name_a_shard_that_only_expires_keys(monkeypatch, caplog) -> None:
+    slow = expiry.ExpirySettings(node_max=40)
+    monkeypatch.setattr(expiry, "ExpirySettings", lambda: slow)
+    script, cause = _crowded(), "shards [0] serve no request until they have deleted the keys that expired"
+    _stop(script, 100)
+    script.start()
+    leader = script.leader()
+    script.run(2.5)
+    assert cause in script.ask(leader, "GET", "/readyz?verbose=1").body.decode()
+    script.run_until(lambda: script.replica(leader).catches_up_to_ms is None, 30, "it serves")
+    assert cause not in script.ask(leader, "GET", "/readyz?verbose=1").body.decode()
+    assert caplog.text.count(cause) == 1
+
+
+@pytest.mark.slow
 def test_catching_up_does_not_count_against_a_hold(monkeypatch: pytest.MonkeyPatch) -> None:
     slow = expiry.ExpirySettings(node_max=40)
     monkeypatch.setattr(expiry, "ExpirySettings", lambda: slow)

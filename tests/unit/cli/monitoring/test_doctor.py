@@ -471,6 +471,15 @@ def test_no_check_passes_for_lack_of_answers() -> None:
     assert findings(survey(), survey(nodes={"n2": {"up": False}}))["replicas"].state == WARNING
 
 
+def test_lag_beside_slow_reads_is_blamed_on_the_disk() -> None:
+    def reading(key_count: int) -> Any:
+        metrics = f"kv_event_loop_lag_seconds 0.3\nkv_read_ahead_keys_total {key_count}"
+        return survey(n2=NodeScrape(Metrics.parse(metrics)))
+
+    assert "faster disk" in str(findings(reading(5), reading(9))["processor"])
+    assert "more CPU" in str(findings(reading(5), reading(5))["processor"])
+
+
 def test_doctor_looks_at_the_meta_shard(
     run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
