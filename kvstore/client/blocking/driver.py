@@ -41,8 +41,7 @@ if TYPE_CHECKING:
 THREADS_MAX = 16
 """The maximum number of concurrent requests of one batch."""
 SOON_S = 0.1
-"""The delay of `soon`. It must be well below the time until the first renewal of the shortest lock or
-hold."""
+"""The delay of `soon`. A lock, lease or job that ends within this time needs no thread of its own."""
 SURVEY_JOINS_S = 0.25
 """How long the first calls of the main thread together wait for surveys to end."""
 SURVEY_END_S = 0.1
@@ -70,7 +69,7 @@ class Driver(BaseDriver):
         self._claims_pool = Pool(self._tls, self._token)
         """The connections of `claim`, which are closed before the others."""
         self._own_pools: set[Pool] = set()
-        self._soon: list[Callable[[], None]] = []
+        self._soon: dict[Callable[[], bool], None] = {}
         self._claimants: dict[Latch, int] = {}
         """For each running `claim`: a latch that is set at its end, and the id of its thread."""
         self._sleepers: dict[Latch, Pool] = {}
@@ -238,24 +237,37 @@ class Driver(BaseDriver):
             bell.set()
         return thread
 
-    def soon(self, callback: Callable[[], None]) -> None:
-        """Call back within `SOON_S`, or when the client is closed. One thread runs all such callbacks."""
+    def soon(self, callback: Callable[[], bool]) -> None:
+        """Call back within `SOON_S`, and again after each `SOON_S` while the callback returns True. One
+        thread runs all such callbacks, and ends when none is left. `close` runs them too, so a callback may
+        run in two threads at once, or after it has returned False."""
 
-        def wait() -> None:
-            bell.wait(SOON_S)
+        def run() -> None:
+            while not bell.wait(SOON_S):
+                if not self._call_soon():
+                    return
             self._call_soon()
 
         with self.lock:
-            if not self._soon:
-                bell = Latch()
-                self.in_thread(wait, bell)
-            self._soon.append(callback)
+            is_first = not self._soon
+            try:
+                self._soon[callback] = None
+                if is_first:
+                    bell = Latch()
+                    self.in_thread(run, bell)
+            except BaseException:
+                self._soon.pop(callback, None)
+                raise
 
-    def _call_soon(self) -> None:
+    def _call_soon(self) -> bool:
+        """Run the callbacks, and return whether any is left."""
         with self.lock:
-            callbacks, self._soon = self._soon, []
-            for callback in callbacks:
-                callback()
+            callbacks = list(self._soon)
+        finished = [callback for callback in callbacks if not callback()]
+        with self._lock:
+            for callback in finished:
+                self._soon.pop(callback, None)
+            return bool(self._soon)
 
     def in_background(self, plan: Plan[Any], effect: Send | Sleep | None = None) -> threading.Thread | None:
         """Run a plan in a thread, from `effect` on if it has started. Its errors are ignored."""

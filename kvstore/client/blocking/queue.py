@@ -13,37 +13,12 @@ from kvstore.client.base.job import JobCommands
 from kvstore.client.base.queue import SPANS, QueueCommands
 from kvstore.client.blocking.coalesce import Coalescer
 from kvstore.client.blocking.coordination import Renewer
-from kvstore.client.blocking.driver import SOON_S, Driver
+from kvstore.client.blocking.driver import Driver
 from kvstore.client.blocking.worker import Worker
-from kvstore.client.coordination import RENEWALS_PER_TTL
 from kvstore.client.telemetry import with_spans
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
-
-
-class JobRenewer(Renewer):
-    """Renews the hold of a job. Its thread starts after a delay, so that short jobs do not pay for one."""
-
-    def start(self) -> None:
-        self._driver.soon(self._start_if_needed)
-
-    def _start_if_needed(self) -> None:
-        claim = self._claim
-        due_s = claim.remaining_s - claim.ttl_s * (1 - 1 / RENEWALS_PER_TTL)
-        if claim.is_ending and due_s > 2 * SOON_S and not self._driver.is_closing:
-            self.start()  # The acknowledgement will hardly take until the first renewal.
-        else:
-            self._start_now()
-
-    def _start_now(self) -> None:
-        with self._driver.lock:
-            if self._thread is None and not self._claim.is_gone:
-                super().start()
-
-    def leave(self) -> bool:
-        self._start_now()
-        return super().leave()
 
 
 @with_spans(object, ack="job.ack", release="job.release")
@@ -52,8 +27,8 @@ class Job(JobCommands[threading.Event]):
 
     A block of `with job:` acknowledges the item at its end, and gives it back after an exception."""
 
-    _renewer: JobRenewer
-    _renewer_type = JobRenewer
+    _renewer: Renewer
+    _renewer_type = Renewer
 
     def __enter__(self) -> Job:
         self._enter()

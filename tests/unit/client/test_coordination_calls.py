@@ -34,6 +34,7 @@ from kvstore.client import (
 from kvstore.client.blocking import txn
 from kvstore.client.blocking.coordination import Held
 from tests.support.live_cluster import Answer, Drop, LiveCluster, Seen
+from tests.support.processes import until
 
 
 @pytest.fixture
@@ -370,7 +371,8 @@ def test_a_thread_that_is_interrupted_as_it_leaves_a_block_gives_back(
     monkeypatch.setattr(threading.Thread, "join", struck)
     with Client(*cluster.endpoints, timeout=10.0) as kv:
         for block in blocks(kv):
-            with pytest.raises(KeyboardInterrupt), block():
+            with pytest.raises(KeyboardInterrupt), block() as held:
+                until(lambda: held._renewer._thread)  # For blocks without one, see `test_short_blocks.py`.
                 strikes.append(KeyboardInterrupt)
     assert given_back(cluster) == 3
 
