@@ -62,6 +62,8 @@ LATE_RELEASE_S = 60.0
 """The timeout of its later calls. Each call begins its backoff anew."""
 ALL_WAITERS = 1000
 """As many as a lock's queue can have."""
+LEASE_HOME_PREFIX = b"_leases/"
+"""A lease is kept by the shard of this prefix and its id. It repeats `HOME_PREFIX` of the store."""
 _MOVED = "the client has moved to another cluster"
 
 
@@ -91,8 +93,13 @@ class Granted(NamedTuple):
 def grant(ttl: Duration, lease: str | None) -> ApiCall[Granted]:
     body: dict[str, Any] = {"ttl": codec.milliseconds(arguments.seconds(ttl, "ttl"))}
     if lease is not None:
-        body["id"] = arguments.text(lease, "the id of a lease")
-    return ApiCall(Kind.WRITE, "POST", "/v1/leases", _granted, json.dumps(body).encode(), (JSON_BODY,))
+        body["id"] = arguments.encodable_text(lease, "the id of a lease")
+    encoded, home_key = json.dumps(body).encode(), None if lease is None else _home_key(lease)
+    return ApiCall(Kind.WRITE, "POST", "/v1/leases", _granted, encoded, (JSON_BODY,), home_key=home_key)
+
+
+def _home_key(lease: str) -> bytes:
+    return LEASE_HOME_PREFIX + arguments.octets(lease, "a lease")
 
 
 def _granted(reply: Reply) -> Granted:
@@ -106,7 +113,7 @@ def _granted(reply: Reply) -> Granted:
 def keep_lease(lease: str) -> ApiCall[float]:
     """Renew a lease. The result is its TTL in seconds. Raises LeaseNotFound."""
     target = f"/v1/leases/{_segment(lease, 'a lease')}/keepalive"
-    return ApiCall(Kind.REPEATABLE, "PUT", target, _ttl_of)
+    return ApiCall(Kind.REPEATABLE, "PUT", target, _ttl_of, home_key=_home_key(lease))
 
 
 def lease_info(lease: str) -> ApiCall[LeaseInfo]:
@@ -165,6 +172,7 @@ def revoke(lease: str, generation: str | None = None, *, is_holder: bool = False
         headers=(("KV-Holder", "1"),) if is_holder else (),
         changed_prefix=b"",
         absent=("lease-not-found",),
+        home_key=_home_key(lease),
     )
 
 

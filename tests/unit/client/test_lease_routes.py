@@ -1,0 +1,58 @@
+"""The calls for a lease go to the leader of its home shard, if the client knows that node."""
+
+import pytest
+
+from kvstore.client import AsyncClient, Client
+from kvstore.store.leases.ops import HOME_PREFIX
+from tests.support.either_client import client_of
+from tests.support.live_cluster import LiveCluster, problem
+from tests.support.processes import until
+
+
+@pytest.fixture
+def cluster():
+    with LiveCluster(3) as made:
+        yield made
+
+
+@pytest.fixture(params=[Client, AsyncClient], ids=["blocking", "asyncio"])
+def kv(request, cluster, monkeypatch):
+    monkeypatch.setattr("kvstore.client.transport.plan.ATTEMPT_S_MIN", 600)
+    with client_of(request.param, *cluster.endpoints, timeout=600) as client:
+        client.get("routes")
+        yield client
+
+
+def home_of(cluster, lease):
+    return cluster.map.shard_of(HOME_PREFIX + lease.encode())
+
+
+def use(kv, cluster, lease):
+    """Return the nodes that were asked."""
+    cluster.seen.clear()
+    with kv.grant(600, id=lease) as held:
+        held.keep_alive()
+    return [seen.node for seen in cluster.requests(path="/v1/leases")]
+
+
+def test_a_grant_with_an_id_a_renewal_and_a_revoke_are_not_forwarded(kv, cluster):
+    for lease in "abcdefgh":
+        assert use(kv, cluster, lease) == [cluster.leaders[home_of(cluster, lease)]] * 3
+
+
+def test_a_former_leader_forwards_them(kv, cluster):
+    home = home_of(cluster, "a")
+    former = cluster.leaders[home]
+    cluster.transfer(home, successor := next(name for name in cluster.names if name != former))
+    until(lambda: cluster.leaders[home] == successor)
+    assert use(kv, cluster, "a") == [former] * 3
+
+
+def test_a_leader_that_is_cut_off_is_no_longer_preferred(kv, cluster):
+    leader = cluster.leaders[home_of(cluster, "a")]
+    kv.grant(600, id="a")
+    cluster.before = lambda seen: problem(503, "no-leader") if seen.node == leader else None
+    cluster.seen.clear()
+    for _ in range(6):
+        kv.keep_alive("a")
+    assert [seen.node for seen in cluster.requests(path="/v1/leases")].count(leader) < 6
