@@ -38,7 +38,7 @@ from kvstore.errors import (
     is_store_at_fault,
     is_unwritable,
 )
-from kvstore.reserved import ELECTIONS, LOCKS
+from kvstore.reserved import ELECTIONS, LEASE_HOMES, LOCKS
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -62,8 +62,6 @@ LATE_RELEASE_S = 60.0
 """The timeout of its later calls. Each call begins its backoff anew."""
 ALL_WAITERS = 1000
 """As many as a lock's queue can have."""
-LEASE_HOME_PREFIX = b"_leases/"
-"""A lease is kept by the shard of this prefix and its id. It repeats `HOME_PREFIX` of the store."""
 _MOVED = "the client has moved to another cluster"
 
 
@@ -99,7 +97,7 @@ def grant(ttl: Duration, lease: str | None) -> ApiCall[Granted]:
 
 
 def _home_key(lease: str) -> bytes:
-    return LEASE_HOME_PREFIX + arguments.octets(lease, "a lease")
+    return LEASE_HOMES + arguments.octets(lease, "a lease")
 
 
 def _granted(reply: Reply) -> Granted:

@@ -4,6 +4,7 @@ import random
 from collections.abc import Callable
 
 from kvstore.placement.hashing import ShardMap
+from kvstore.reserved import LEASE_HOMES
 from kvstore.rules.limits.limit import Algorithm, Limit
 from kvstore.store import MemoryEngines, StoreLimits, commands
 from kvstore.store.commands import Op, RequestIdentity
@@ -89,7 +90,7 @@ class Load:
         self.shard = shard
         owns = is_in(shard)
         self.keys, self.locks = list(filter(owns, KEYS)), list(filter(owns, LOCKS))
-        self.leases = [lease for lease in LEASES if owns(leases.HOME_PREFIX + lease)]
+        self.leases = [lease for lease in LEASES if owns(LEASE_HOMES + lease)]
         self.counters = [(group, subject) for group, subject, home in COUNTERS if owns(home)]
 
     def run(self, count: int) -> None:

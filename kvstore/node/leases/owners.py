@@ -12,7 +12,8 @@ from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.node.leases.deletion import shards_with_keys
 from kvstore.node.replication.routing.parts import Part, ask_by_key, ask_shards
 from kvstore.node.replication.routing.router import Router
-from kvstore.store.leases.ops import HOME_PREFIX, Own
+from kvstore.reserved import LEASE_HOMES
+from kvstore.store.leases.ops import Own
 from kvstore.store.leases.queries import KeysOutside, LeaseOwners, LeaseUse, LeaseUses
 from kvstore.types import ShardId
 
@@ -36,7 +37,7 @@ async def owners_of(
             owners.update(zip(free, owned.owners, strict=True))
         return owners
 
-    found = await ask_by_key(router, [HOME_PREFIX + lease_id for lease_id in distinct], owners_in)
+    found = await ask_by_key(router, [LEASE_HOMES + lease_id for lease_id in distinct], owners_in)
     return {lease_id: owner for _, owners in found for lease_id, owner in owners.items() if owner}
 
 
@@ -55,7 +56,7 @@ async def uses_of(router: Router, lease_ids: Sequence[bytes], deadline: float) -
                     uses[lease_id] = use
                     use.shards = [*shards_with_keys(router.shard_map, part.shard, map(ShardId, use.shards))]
 
-    await ask_by_key(router, [HOME_PREFIX + lease_id for lease_id in distinct], read)
+    await ask_by_key(router, [LEASE_HOMES + lease_id for lease_id in distinct], read)
     return uses
 
 
@@ -91,7 +92,7 @@ async def leases_with_keys_outside(
 
     searches = {shard: spawn(search(shard)) for shard in by_shard}
     if on_elsewhere and searches:
-        home = router.shard_of(HOME_PREFIX + next(iter(uses)))
+        home = router.shard_of(LEASE_HOMES + next(iter(uses)))
         if elsewhere := [each for shard, each in searches.items() if shard != home]:
             on_elsewhere(gather(elsewhere))
     await gather(searches.values())

@@ -20,10 +20,11 @@ from typing import NamedTuple
 
 from kvstore.base.runtime.promises import gather, spawn
 from kvstore.node.majority_loss.closed_shards import ClosedShards
+from kvstore.reserved import LEASE_HOMES
 from kvstore.store.format.keys import HOME_SHARD
 from kvstore.store.leases.apply import EXPIRED
 from kvstore.store.leases.ends import KEYS_MAX
-from kvstore.store.leases.ops import HOME_PREFIX, Attach, Ended, EndedGeneration
+from kvstore.store.leases.ops import Attach, Ended, EndedGeneration
 from kvstore.store.leases.queries import LeaseUse, LeaseUses
 from kvstore.store.majority_loss.ops import RevokeRevived, SkipGenerations
 from kvstore.store.majority_loss.queries import Generations
@@ -133,7 +134,7 @@ async def _pages(shards: ClosedShards, shard: ShardId, *, are_ended: bool) -> As
         after = page[-1]
         by_home: dict[ShardId, list[tuple[bytes, int]]] = {}
         for lease_id, generation in page:
-            if (home := shards.holder_of(HOME_PREFIX + lease_id)) != shard:
+            if (home := shards.holder_of(LEASE_HOMES + lease_id)) != shard:
                 by_home.setdefault(home, []).append((lease_id, generation))
         for home, pairs in by_home.items():
             uses = (await shards.read(home, LeaseUses([lease_id for lease_id, _ in pairs]))).value

@@ -15,6 +15,7 @@ import msgspec
 
 from kvstore.errors import Fatal
 from kvstore.placement.hashing import TOKEN_BITS, ShardMap, token_of
+from kvstore.reserved import LEASE_HOMES
 from kvstore.store import deadlines
 from kvstore.store.counters.apply import home_of_counter
 from kvstore.store.engine.interface import Engine
@@ -23,7 +24,6 @@ from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_FIELDS, SAME_REVISION
 from kvstore.store.kv.attachments import LeaseRecord
 from kvstore.store.leases.apply import unpack_ended
-from kvstore.store.leases.ops import HOME_PREFIX
 from kvstore.store.standby.state import HOME_KEY
 from kvstore.types import ShardId
 
@@ -48,7 +48,7 @@ def _lock_name(subject: bytes) -> bytes:
 
 
 def _lease_home(lease_id: bytes) -> bytes:
-    return HOME_PREFIX + lease_id
+    return LEASE_HOMES + lease_id
 
 
 RULES: Final[dict[bytes, Rule]] = {

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.client import AsyncClient, Client
-from kvstore.store.leases.ops import HOME_PREFIX
+from kvstore.reserved import LEASE_HOMES
 from tests.support.either_client import client_of
 from tests.support.live_cluster import LiveCluster, problem
 from tests.support.processes import until
@@ -24,7 +24,7 @@ def kv(request, cluster, monkeypatch):
 
 
 def home_of(cluster, lease):
-    return cluster.map.shard_of(HOME_PREFIX + lease.encode())
+    return cluster.map.shard_of(LEASE_HOMES + lease.encode())
 
 
 def use(kv, cluster, lease):

@@ -7,7 +7,7 @@ from functools import partial
 from kvstore.client import Client, LeaseNotFound, LockLost
 from kvstore.client.blocking.lock import Lock
 from kvstore.client.coordination import ClaimOptions
-from kvstore.store.leases.ops import HOME_PREFIX
+from kvstore.reserved import LEASE_HOMES
 from tests.sim.runs.holders.holds import HOLDS, QUEUES, Job, has_lease, keep_trying
 from tests.sim.runs.holders.role import LATE_S, Role
 from tests.sim.runs.holders.uptime import EDGES_S, LOOK_S, QUEUE_EDGES_S
@@ -58,7 +58,7 @@ def block(role: Role) -> None:
     uptime, reader, name, ttl_s = role.uptime, role.client(), role.name, role.ttl_s
     with Client(*endpoints(role.site.cluster).split(","), timeout=TIMEOUT_S) as kv:
         if role.kind == "lease":
-            holding, key = kv.grant(ttl_s, name), HOME_PREFIX + name.encode()
+            holding, key = kv.grant(ttl_s, name), LEASE_HOMES + name.encode()
             is_held = partial(has_lease, reader, name)
         else:
             queue = QUEUES[role.kind](name, "holder")

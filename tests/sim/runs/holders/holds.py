@@ -14,7 +14,7 @@ from kvstore.client.queue_takes import Taking
 from kvstore.client.queues import QueueCalls
 from kvstore.client.transport.plan import ApiCall
 from kvstore.errors import LeaseNotFound
-from kvstore.store.leases.ops import HOME_PREFIX
+from kvstore.reserved import LEASE_HOMES
 from tests.sim.clients.caller import Caller
 from tests.sim.clients.etcd_clients import Link
 from tests.sim.world.plans import TIMEOUT_S, PlanClient
@@ -58,7 +58,7 @@ class HttpHold:
 
 class Lease(HttpHold):
     def __init__(self, client: PlanClient, name: str, ttl_s: float) -> None:
-        self.client, self.key, self._name = client, HOME_PREFIX + name.encode(), name
+        self.client, self.key, self._name = client, LEASE_HOMES + name.encode(), name
         sent_at = client.now()
         granted = client.call(coordination.grant(ttl_s, name))
         self.claim = coordination.lease_claim(granted, sent_at, client.now)

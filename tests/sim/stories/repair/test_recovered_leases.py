@@ -8,7 +8,7 @@ import pytest
 from kvstore import levels
 from kvstore.backup_format.changes import Leases, Records
 from kvstore.node.features import SUPPORTED
-from kvstore.store.leases.ops import HOME_PREFIX
+from kvstore.reserved import LEASE_HOMES
 from kvstore.types import NodeId
 from tests.sim.runs.bad_day import full_disks
 from tests.sim.stages import standby as mirrored
@@ -34,7 +34,7 @@ def started(level=SUPPORTED, prepare=lambda cluster: None):
 def lease_in(script, shard, prefix="lease"):
     shard_of = script.process(N2).node.router.shard_of
     names = (f"{prefix}{number}" for number in range(999))
-    return next(name for name in names if shard_of(HOME_PREFIX + name.encode()) == shard)
+    return next(name for name in names if shard_of(LEASE_HOMES + name.encode()) == shard)
 
 
 def grant(script, lease, at=N2):

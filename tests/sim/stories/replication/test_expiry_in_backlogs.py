@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from kvstore.store.leases.ops import HOME_PREFIX
+from kvstore.reserved import LEASE_HOMES
 from kvstore.wire import peer
 from tests.sim.clients.access_clients import bearer
 from tests.sim.stages import secured
@@ -168,7 +168,7 @@ def two_secured_leases(ttl_s):
     secured.put(script, N1, "/v1/roles/reader", {"grants": ["read ann/", "write ann/"]})
     script.run(2.0)
     script.lead(N1, 0, 1)
-    homes = {script.cluster.shard_map.shard_of(HOME_PREFIX + each.encode()): each for each in "abcdefgh"}
+    homes = {script.cluster.shard_map.shard_of(LEASE_HOMES + each.encode()): each for each in "abcdefgh"}
     for name in homes.values():
         body = json.dumps({"id": name, "ttl": ttl_s}).encode()
         assert script.ask(N1, "POST", "/v1/leases", body, bearer(secured.ANN)).status == 201

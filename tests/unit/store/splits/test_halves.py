@@ -9,11 +9,12 @@ import pytest
 
 from kvstore.errors import Fatal
 from kvstore.placement.hashing import ShardMap
+from kvstore.reserved import LEASE_HOMES
 from kvstore.store import StoreLimits, commands, deadlines
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.format import keys
 from kvstore.store.kv.queries import ChangePage, ChangeRow
-from kvstore.store.leases.ops import HOME_PREFIX, Attach, Ended, Grant, Revoke, ShardDone
+from kvstore.store.leases.ops import Attach, Ended, Grant, Revoke, ShardDone
 from kvstore.store.restore.ops import BeginRestore, EndRestore
 from kvstore.store.results import OK, SESSION_CAP
 from kvstore.store.splits.halves import DEADLINE_RULES, RULES, Halves
@@ -84,7 +85,7 @@ def reads(tablet, shard):
     """What a tablet says about the keys, locks, leases and counters of `shard`, with all their history."""
     query, owns = partial(ask_packed, tablet.machine), is_in(shard)
     revision, compacted = query(["revision"])
-    leases = [lease for lease in LEASES if owns(HOME_PREFIX + lease)]
+    leases = [lease for lease in LEASES if owns(LEASE_HOMES + lease)]
     counters = [
         (group + end, subject) for group, subject, home in COUNTERS if owns(home) for end in (b"", b"/")
     ]
@@ -178,7 +179,7 @@ def test_a_change_of_the_other_half_is_not_returned_but_keeps_its_place(options)
 @pytest.mark.parametrize("registered", [[], [77], [ROOT, 77]])
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_a_lease_with_keys_in_its_own_shard_has_that_shard_registered_by_id(registered, has_ended):
-    parent, lease = new_tablet(), keys_in(HIGH, HOME_PREFIX)[0]
+    parent, lease = new_tablet(), keys_in(HIGH, LEASE_HOMES)[0]
     parent.run(Grant(lease, 5_000), commands.put(keys_in(LOW)[0], b"", lease=lease))
     parent.run(*[Attach(lease, 1, shard) for shard in registered], *[Revoke(lease, 1)] * has_ended)
     low, high = split(parent)
