@@ -13,7 +13,7 @@ from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdAdvance, EtcdCountingShrink, EtcdCountingTxn
 from kvstore.store.key_index.ops import IndexKeys
 from kvstore.store.kv.ops import ExpireUntil, LowerHistoryBound, PutOptions, RangeOptions
-from kvstore.store.leases.ops import Grant
+from kvstore.store.leases.ops import AttachCurrent, Grant, RevokeLiving
 from kvstore.store.locks.ops import Free, Poll, Renew, Stamp, Wait
 from kvstore.store.long_outages import LongOutage
 from kvstore.store.majority_loss.ops import BeginRecovery, RevokeRevived, SkipGenerations
@@ -200,6 +200,13 @@ SKIP_OPS: dict[str, commands.Op] = {
     "revived-recovery": BeginRecovery(b"id"),
     "revived-revoke": RevokeRevived(b"id", [(b"l", 900), (b"l", 901)]),
 }
+QUICK_LEASE_OPS: dict[str, commands.Op] = {
+    "quick-attach-absent": AttachCurrent(b"l", 3),
+    "quick-grant": Grant(b"l", 1_000),
+    "quick-attach": AttachCurrent(b"l", 3),
+    "quick-revoke": RevokeLiving(b"l", 1),
+    "quick-revoke-again": RevokeLiving(b"l", 1),
+}
 COUNT = tree.Range(b"a", b"z", limit=1)
 INDEX_OPS: dict[str, commands.Op] = {
     "index-absent": EtcdCountingTxn(tree.Txn([], [*(tree.Put(b"k%d" % n) for n in range(40)), COUNT], [])),
@@ -237,6 +244,7 @@ def current() -> dict[str, str]:
         FREE_OPS,
         COMPARE_OPS,
         SKIP_OPS,
+        QUICK_LEASE_OPS,
     )
     return {name: line for sample in samples for name, line in applied(sample).items()}
 

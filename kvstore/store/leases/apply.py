@@ -22,6 +22,7 @@ A transaction across shards reserves the key when it votes, and attaches it when
 in between, the deletion of its keys finds the reservation, waits for the decision, and then deletes the key.
 """
 
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -35,6 +36,7 @@ from kvstore.store.journal import LeaseChanged
 from kvstore.store.kv.attachments import LeaseRecord, find_lease, set_lease_deadline, write_lease
 from kvstore.store.leases.ops import (
     Attach,
+    AttachCurrent,
     GenerationResult,
     Grant,
     GrantTo,
@@ -44,6 +46,8 @@ from kvstore.store.leases.ops import (
     RenewGenerations,
     RenewResult,
     Revoke,
+    RevokedResult,
+    RevokeLiving,
     ShardDone,
 )
 from kvstore.store.ops import applies
@@ -159,6 +163,22 @@ def _apply_revoke(batch: WriteBatch, op: Revoke) -> GenerationResult | Refusal:
     return GenerationResult(OK, op.generation)
 
 
+@applies(RevokeLiving)
+def _apply_revoke_living(batch: WriteBatch, op: RevokeLiving) -> RevokedResult | Refusal:
+    if (lease := find_generation(batch, op.lease_id, op.generation)) is None:
+        return Refusal([LEASE_NOT_FOUND])
+    shards = registered_shards(batch.scan, op.generation)
+    end(batch, op.lease_id, lease, REVOKED)
+    return RevokedResult(OK, op.generation, shards)
+
+
+def registered_shards(
+    scan: Callable[[bytes, bytes], Iterable[tuple[bytes, bytes]]], generation: int
+) -> list[int]:
+    found = scan(keys.lease_shards_of(generation), keys.lease_shards_of(generation + 1))
+    return [int.from_bytes(key[-4:], "big") for key, _ in found]
+
+
 def expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool:
     lease = find_lease(batch, lease_id)
     assert lease is not None, "deadline of a lease that does not exist"
@@ -181,16 +201,17 @@ def end(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord, kind: int) -> No
         batch.ends.open_count += 1
 
 
+@applies(AttachCurrent)
 @applies(Attach)
-def _apply_attach(batch: WriteBatch, op: Attach) -> GenerationResult | Refusal:
-    lease = find_generation(batch, op.lease_id, op.generation)
-    if lease is None:
+def _apply_attach(batch: WriteBatch, op: Attach | AttachCurrent) -> GenerationResult | Refusal:
+    lease = find_lease(batch, op.lease_id)
+    if lease is None or (isinstance(op, Attach) and lease.generation != op.generation):
         return Refusal([LEASE_NOT_FOUND])
-    registered = keys.lease_shard(op.generation, op.shard)
+    registered = keys.lease_shard(lease.generation, op.shard)
     if batch.get(registered) is None:
         batch.writes[registered] = b""
         write_lease(batch, op.lease_id, lease._replace(shard_count=lease.shard_count + 1))
-    return GenerationResult(OK, op.generation)
+    return GenerationResult(OK, lease.generation)
 
 
 @applies(ShardDone)

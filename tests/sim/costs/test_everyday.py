@@ -22,7 +22,7 @@ BOUNDS = {
     "scan 1000": READ,
     "count 10": READ,
     "put, delete prefix": Cost(2, 5, 18, 6),
-    "grant, put, revoke": Cost(3, 5, 34, 21),
+    "grant, put, revoke": Cost(3, 5, 25, 15),
     "lock, unlock": Cost(2, 2, 8, 4),
     "put, see it": Cost(1, 1, 5, 3),
 }

@@ -22,7 +22,7 @@ Adopt Ask BeginRecovery BeginTimeline ClaimEpoch Commit CompactHistory Decide En
 EtcdCompact EtcdOpen EtcdRenew EtcdRenewGeneration Extend Finish GiveBack Leave Own Pause PinChanges
 DropStaged PinHistory PinNamed Promote Renew RenewGenerations Reset Revoke Settle ShardDone StartPlaceholders
 Take Fail TakeInTurn TakeMany Undeliver LowerHistoryBound SetBarrier LiftBarrier DecideSwitchover
-Free Stamp RevokeRevived SkipGenerations
+Free Stamp RevokeLiving RevokeRevived SkipGenerations
 """
 
 

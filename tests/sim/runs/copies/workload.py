@@ -35,6 +35,7 @@ NOT_BY_CLIENTS = {
     "redis.ShrinkAndTouch": "it takes the place of WriteAndTouch only on a full disk",
     "redis.DropStaged": "it deletes only hidden records, after a refusal",
     "etcd.EtcdShrink": "EtcdLargeShrink takes its place",
+    "leases.Attach": "AttachCurrent takes its place at a node with a replica of the home",
     "kv.Expire": "ExpireUntil takes its place",
     "redis.ExpireAndNotify": "ExpireUntil takes its place",
     "outages.": "leaders propose it after the faults",
@@ -199,7 +200,7 @@ def transact(user: User) -> None:
 # ---- leases, locks and queues --------------------------------------------------------------------
 
 
-@causes("leases", "Grant GrantTo Attach Revoke Ended ShardDone")
+@causes("leases", "Grant GrantTo AttachCurrent Revoke RevokeLiving Ended ShardDone")
 def change_lease(user: User) -> None:
     """As a service that registers again. Its key leaves a lease, or ends with it. Ids are used again."""
     key, lease = user.name("k"), user.name("lease", 6)
@@ -207,7 +208,8 @@ def change_lease(user: User) -> None:
         user.anyone().http("POST", "/v1/leases", {"id": lease, "ttl": user.ttl_s()})
     attached = f"&lease={lease}" * (user.rng.random() < 0.8)
     replaced = user.http("PUT", f"/v1/kv/{key}?prev=1{attached}", user.value()).get("prev") or {}
-    user.http("DELETE", f"/v1/leases/{replaced.get('lease') or user.name('lease', 6)}")
+    identity = user.rng.choice(("", user.rng.randbytes(8).hex()))
+    user.http("DELETE", f"/v1/leases/{replaced.get('lease') or user.name('lease', 6)}", identity=identity)
 
 
 @causes("leases", "Renew RenewGenerations Own")
