@@ -17,9 +17,11 @@ from kvstore.node.leases.deletion import DEADLINE_S, REPORT_S, delete_keys, repo
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
+from kvstore.store.format import keys
 from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import EndedGeneration
 from kvstore.store.leases.queries import EndedLeases
+from kvstore.store.standby.state import MIRRORED_GENERATION
 from kvstore.types import ShardId
 
 log = logging.getLogger(__name__)
@@ -41,6 +43,9 @@ class _Home(msgspec.Struct):
 
     after: int = 0
     """Paging cursor: the next query lists the generations after this one. 0 starts from the beginning."""
+    last: int = 0
+    """The last generation that was issued when this walk began. Without this end, it would follow a stream of
+    new revokes for ever."""
     is_busy: bool = False
     until: float = 0.0
     back_off_s: float = 0.0
@@ -91,6 +96,8 @@ class LeaseEnds:
         """Deletes about `room` keys. Returns the number of deleted keys plus finished generations."""
         query = EndedLeases(home.after, GENERATIONS_MAX)
         try:
+            if home.after == 0:
+                home.last = int.from_bytes(replica.machine.engine.get(keys.LEASE_GENERATION) or b"")
             rows = replica.machine.query(query)
         except Fatal as error:
             replica.read_failed(error)
@@ -99,6 +106,8 @@ class LeaseEnds:
             home.seen_before, home.first_seen = home.first_seen, {}
         home.has_young = False
         home.after = rows[-1].generation if len(rows) == GENERATIONS_MAX else 0
+        if home.last < home.after < MIRRORED_GENERATION:
+            home.after = MIRRORED_GENERATION - 1  # A mirror's generations are above all that are issued here.
         by_shard: dict[ShardId, list[EndedGeneration]] = {}
         for row in rows:
             if row.kind == REVOKED and self._is_young(home, row.generation, now):

@@ -11,7 +11,7 @@ from kvstore.store.format.keys import HOME_SHARD
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.leases.apply import REVOKED
 from tests.support.host_group import N1, N2, HostedNode, HostGroup
-from tests.support.shares import few
+from tests.support.shares import few, few_slow
 
 L = b"lease"
 SHARDS = 4
@@ -112,17 +112,18 @@ def test_thousands_of_revokes_that_nobody_follows_up_are_finished_too() -> None:
     group.run_until(lambda: _count(group) == 0, 20.0)
 
 
-def test_steady_revokes_do_not_delay_the_keys_of_an_expired_lease() -> None:
+@pytest.mark.parametrize("count", few_slow([1, 300], 1))
+def test_steady_revokes_do_not_delay_the_keys_of_an_expired_lease(count: int) -> None:
     group, ttl_ms = _led(), 4_000
     ends_at = group[N1].now + ttl_ms / 1000
     _leased_at_home(group, [L], ttl_ms)
-    unreported: list[int] = []
-    while group[N1].now < ends_at + 0.4:
-        [generation] = _leased_at_home(group, [b"brief"], 60_000)
-        ended = lease_commands.Ended([(b"brief", generation, REVOKED)], 1)
-        done = lease_commands.ShardDone([(each, HOME_SHARD) for each in unreported])
-        _run(group, [lease_commands.Revoke(b"brief", generation), ended, *[done] * bool(unreported)])
-        unreported = [generation]
+    brief, unreported = [b"brief%d" % number for number in range(count)], []
+    while group[N1].now < ends_at + 0.6:
+        pairs = [*zip(brief, _leased_at_home(group, brief, 60_000), strict=True)]
+        ended = lease_commands.Ended([(*each, REVOKED) for each in pairs], count)
+        done = lease_commands.ShardDone([(generation, HOME_SHARD) for _, generation in unreported])
+        _run(group, [*(lease_commands.Revoke(*each) for each in pairs), ended, done])
+        unreported = pairs
         group.run(0.1)
     assert _count(group) == 0
 
