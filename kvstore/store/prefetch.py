@@ -26,8 +26,7 @@ _decode: Final = msgspec.msgpack.Decoder().decode
 
 def cold_keys_of_query(machine: Machine, query: Query[Any]) -> list[bytes]:
     """Raises: Fatal or Corrupt if the tablet fails."""
-    named = query.got_keys() if query.get_count() else query.conflicting_keys(())
-    return [key for key in named if _lacks_head(machine, key) or _lacks_value(machine, key)]
+    return [key for key in query.single_keys() if _lacks_head(machine, key) or _lacks_value(machine, key)]
 
 
 def cold_keys_of_entries(machine: Machine, entries: Sequence[Entry]) -> list[bytes]:

@@ -11,6 +11,7 @@ the shards serve, because a transaction may lock such a key until then.
 The home may also have lost the end of a lease, which then lives again without its keys. Its renewals would
 hide that from the holder. So it is revoked if another shard has its tombstone, or knows a later grant. This
 is done only while the home is closed: afterwards it may issue the lost generations again, below level 10.
+If such an earlier recovery has left its lost keys, this one may revoke a lease that was granted in between.
 """
 
 import logging

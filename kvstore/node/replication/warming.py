@@ -5,7 +5,7 @@ what the threads have found. `store/engine/read_pace.py` says when reads are slo
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import batched
@@ -16,7 +16,6 @@ from kvstore.errors import Fatal
 from kvstore.node.replication.calls import ReadCall
 from kvstore.node.replication.replica import Replica
 from kvstore.store import prefetch
-from kvstore.store.engine.interface import Engine
 
 THREAD_COUNT: Final = 16
 STEP_KEYS: Final = 8
@@ -38,7 +37,9 @@ class Warming:
     def __init__(self, runtime: Runtime, on_warm: Callable[[Replica], None]) -> None:
         self._runtime = runtime
         self._on_warm = on_warm
-        self._jobs: deque[_Job] = deque()
+        self._reads, self._applies = deque[_Job](), deque[_Job]()
+        self._turns = deque((self._applies, self._reads))
+        """Applies get every other step, because a whole shard waits for each, and gets may be thousands."""
         self._idle_threads = [f"read-{number}" for number in reversed(range(THREAD_COUNT))]
         self._held_applies: set[Replica] = set()
         self.key_count = 0
@@ -62,7 +63,8 @@ class Warming:
             else:
                 replica.reroute(call)
 
-        self._add(replica.machine.engine, keys, is_wanted, serve, with_values=True)
+        warm = partial(prefetch.warm, replica.machine.engine, with_values=True)
+        self._add(self._reads, warm, keys, is_wanted, serve)
         return True
 
     def holds_apply(self, replica: Replica) -> bool:
@@ -82,34 +84,33 @@ class Warming:
             self._held_applies.remove(replica)
             self._on_warm(replica)
 
-        self._add(machine.engine, keys, lambda: True, go_on, with_values=False)
+        warm = partial(prefetch.warm, machine.engine, with_values=False)
+        self._add(self._applies, warm, keys, lambda: True, go_on)
         return True
 
     def _add(
         self,
-        engine: Engine,
+        jobs: deque[_Job],
+        warm: Callable[[Sequence[bytes]], None],
         keys: list[bytes],
         is_wanted: Callable[[], bool],
         then: Callable[[], None],
-        *,
-        with_values: bool,
     ) -> None:
         self.key_count += len(keys)
         some_keys = batched(keys, min(STEP_KEYS, 1 + len(keys) // THREAD_COUNT), strict=False)
-        steps = deque[Callable[[], None]](
-            partial(prefetch.warm, engine, each, with_values=with_values) for each in some_keys
-        )
-        self._jobs.append(_Job(steps, len(steps), is_wanted, then))
+        steps = deque[Callable[[], None]](partial(warm, each) for each in some_keys)
+        jobs.append(_Job(steps, len(steps), is_wanted, then))
         self._start_steps()
 
     def _start_steps(self) -> None:
-        while self._jobs and self._idle_threads:
-            if not (job := self._jobs.popleft()).is_wanted():
+        while self._idle_threads and (jobs := self._turns[0] or self._turns[1]):
+            if not (job := jobs.popleft()).is_wanted():
                 continue
             thread = self._idle_threads.pop()
             self._runtime.in_thread(job.steps.popleft(), partial(self._on_step, job, thread), thread=thread)
+            self._turns.rotate()
             if job.steps:
-                self._jobs.append(job)
+                jobs.append(job)
 
     def _on_step(self, job: _Job, thread: str, _result: None, _error: BaseException | None) -> None:
         """The loop's own read will meet an error again, and report it."""

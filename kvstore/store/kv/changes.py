@@ -18,6 +18,7 @@ from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import Change
 from kvstore.store.queries import Unsigned
+from kvstore.store.slices import SLICE_S
 
 LIMIT_MAX: Final = 1_000
 BYTES_MAX: Final = 4 << 20
@@ -61,12 +62,14 @@ def read(
     with_prev = options.get("prev", False)
     events: list[Any] = []
     revision = revision_bytes = 0
+    pace = engine.timer.pace
+    waits_until_s = pace.waited_s + SLICE_S
     for at in wanted:
         change = changes[at]
         if ordinal and neighbours[at][0] < ordinal and change.revision == from_revision:
             continue
         if change.revision != revision:
-            if bytes_left <= 0:
+            if bytes_left <= 0 or (events and pace.waited_s > waits_until_s):
                 return [events, change.revision]
             revision, revision_bytes = change.revision, 0
         elif ordinal is not None and revision_bytes >= BYTES_MAX:

@@ -3,6 +3,10 @@
 import msgspec
 import pytest
 
+from kvstore.reserved import ETCD_KEYS
+from kvstore.store.etcd import tree
+from kvstore.store.etcd.queries import EtcdRead
+from kvstore.store.kv.queries import Changes
 from tests.sim.stages.bank import JSON
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.world.cold_disk import ColdDisk
@@ -80,6 +84,28 @@ def test_expiry_reads_ahead(options):
     assert {script.replica(name).machine.key_count for name in (N1, N2, N3)} == {0}
     assert_left_to_threads(disks, len(KEYS))
     script.check()
+
+
+def test_a_crowd_of_cold_gets_does_not_hold_up_an_apply():
+    script, _ = chilled()
+    script.values(N1, KEYS[:4])
+    gets = [script.send(N1, "GET", f"/v1/kv/{key}?consistency=stale") for key in KEYS[200:]]
+    script.run_until(lambda: len(script.replica(N1).cold_reads) > 300, 1.0, "the gets wait")
+    script.cluster.machines[N1].disk.slow_down(0.002)
+    post(script, "/v1/batch", {"ops": puts("new", KEYS[:200])})
+    assert sum(not each.is_done for each in gets) > 100
+
+
+def test_a_page_of_changes_ends_when_its_reads_have_been_slow():
+    script, disks = chilled()
+    page = script.replica(N1).machine.query(Changes(1, {}))
+    assert 0 < len(page.rows) == page.next_revision - 1 <= AT_ONCE_MAX
+    assert disks[0].on_loop.total() <= AT_ONCE_MAX
+
+
+def test_every_single_key_of_an_etcd_read_is_read_ahead():
+    gets = [tree.packed(tree.Range(b"a", keys_only=True)), tree.packed(tree.Range(b"b", b"z"))]
+    assert EtcdRead([tree.TXN, [], gets, []]).single_keys() == [ETCD_KEYS + b"a"]
 
 
 def test_a_read_whose_thread_hangs_ends_at_its_deadline():
