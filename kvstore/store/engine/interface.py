@@ -80,6 +80,11 @@ class Engine(Protocol):
 
     def flush(self) -> None: ...
 
+    def read_flushed(self, key: bytes) -> bytes | None:
+        """The value that the key would have after a crash, or None if that is not known. It may be newer than
+        the last `flush`, because an engine may also flush by itself. Blocks."""
+        ...
+
     def rewrite(self, start: bytes, drops_overwritten: bool = False) -> bytes | None:
         """Removes deleted records from a piece of the files, which begins at the key `start`.
         Returns the start of the next piece, or None after the last. Call `flush` before the first piece.

@@ -80,6 +80,10 @@ class MemoryEngine:
     def flush(self) -> None:
         self._save(self.directory)
 
+    def read_flushed(self, key: bytes) -> bytes | None:
+        """Always None: this engine never flushes by itself."""
+        return None
+
     def rewrite(self, start: bytes, drops_overwritten: bool = False) -> bytes | None:
         """Does nothing, because each flush rewrites the whole file."""
         return None

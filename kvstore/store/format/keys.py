@@ -42,7 +42,8 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `a`, `b` | rate limit counters (`counters/apply.py`) |
 | `l`, `k`, `n` | leases, their keys and their tombstones (`leases/apply.py`) |
 
-Every kind needs a rule in `splits/halves.py`, which says where its records go when the shard splits.
+Every kind needs a rule in `splits/halves.py`, which says where its records go when the shard splits. No kind
+may be 0xff, because the engine deletes such keys (`engine/rocks.py`).
 
 Numbers are 8 bytes big-endian, so that they sort. The version markers of a key sort newest first. An escaped
 key has each 0x00 replaced by 0x00 0xff and ends with 0x00 0x00. This preserves the order of keys, and keeps
