@@ -49,6 +49,7 @@ class ListLog:
         self.failure: BaseException | None = None
         self.segment_count = 1
         self.segment_bytes, self.kept_bytes = 64 << 20, 0
+        self.bytes_written = 0
         self.reclaimed: list[dict[Any, LogIndex]] = []
         self.idle: set[Any] = set()
         self.more_to_reclaim = 0

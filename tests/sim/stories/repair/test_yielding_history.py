@@ -77,6 +77,19 @@ def test_a_steady_load_sees_no_refusal(caplog) -> None:
     assert (metrics.history_lowered.of().value, metrics.history_lowered_bytes.of("0").value > 0) == (1, True)
 
 
+def test_a_burst_is_refused_before_it_takes_the_room_for_a_flush(caplog) -> None:
+    script = _started(N1, nodes=1)
+    script.run(1.6)  # The node measures its small disk.
+    statuses = set()
+    for _ in range(COUNT):
+        statuses.add(script.put(N1, "page", VALUE).status)
+        script.run(0.002)
+    assert statuses - {200, 201} == {507}
+    assert not [each for each in caplog.messages if "for now" in each]
+    script.run(15)
+    assert not _overwrite(script, 1)
+
+
 @pytest.mark.slow
 def test_history_fills_the_disk_if_it_may_not_yield() -> None:
     script = _started(N1, nodes=1, yields=False)
