@@ -381,7 +381,7 @@ def test_behind_a_thin_link_a_follower_applies_at_once_for_its_watches():
     for _ in range(20):
         script.run(0.1)
         assert follower.core.last_index < leader.commit
-        assert follower.machine.applied >= follower.core.commit - 1
+        assert follower.machine.applied == follower.committed_until
 
 
 @pytest.mark.slow
