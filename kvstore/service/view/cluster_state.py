@@ -157,7 +157,7 @@ class RecoveryRow(msgspec.Struct, frozen=True):
     unsettled: list[ShardId] = []
     """Shards that an interrupted recovery has left closed."""
     torn: list[TornRow] = []
-    leases: LeasesRow | None = None
+    leases: LeasesRow | msgspec.UnsetType = msgspec.UNSET
     """Only the step `open` has it."""
 
 
