@@ -51,7 +51,7 @@ def test_a_member_with_leaders_and_space_is_ready(script: Script) -> None:
     assert all(check.is_ok and not check.is_warning for check in checks), checks
     assert {check.name for check in checks} == {
         "member", "leaders_known", "no_quarantine", "state_hash", "disk_space", "log_disk", "transactions",
-        "placement", "certificates", "running", "log", "restored", "strangers", "caught_up",
+        "placement", "certificates", "running", "log", "restored", "strangers", "caught_up", "expiry",
     }  # fmt: skip
     assert health(script).troubles() == ()
 
