@@ -68,11 +68,11 @@ class Warming:
         return True
 
     def holds_apply(self, replica: Replica) -> bool:
-        """Whether the replica's next entries have to wait for the disk."""
+        """Whether the replica's next entries have to wait for the disk. Call it while reads are slow."""
         machine = replica.machine
         if replica in self._held_applies:
             return True
-        if not machine.pace.is_slow or machine.applied < replica.warm_index:
+        if machine.applied < replica.warm_index:
             return False
         entries = replica.next_entries()
         replica.warm_index = entries[-1].index
