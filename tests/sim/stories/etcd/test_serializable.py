@@ -34,10 +34,10 @@ def test_a_serializable_read_shows_what_its_port_has_acknowledged():
     revision = stage.call(N2, "Put", value=b"put").header.revision
     assert shown(stage) == [b"put"], "a read goes back"
     stage.call(N2, "Txn", **guarded(b"a", revision, b"txn"))
-    assert shown(stage) == [b"txn"]
+    assert shown(stage) == [b"txn"], "a read goes back"
     call("LeaseGrant", pb.LeaseGrantRequest(ID=7, TTL=60))
     stage.call(N2, "Put", value=b"leased", lease=7, prev_kv=True)
-    assert shown(stage) == [b"leased"]
+    assert shown(stage) == [b"leased"], "a read goes back"
     call("LeaseRevoke", pb.LeaseRevokeRequest(ID=7))
     assert shown(stage) == []
     call("Compact", pb.CompactionRequest(revision=revision + 1))
