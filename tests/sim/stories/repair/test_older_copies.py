@@ -247,6 +247,7 @@ def put_back_a_copy_with_the_word(is_running, as_new_files):
         image = Image(script.cluster, N3)
     script.run(ELECTION_S)
     assert script.put(N1, "k", "new").status == 200
+    script.run(0.004)  # A commit notice that reached the copy would show it what it has lost.
     script.cut_power(N1, N3)
     image.put_back(as_new_files=as_new_files)
     script.restart(N2, N3)
