@@ -174,6 +174,11 @@ def revoke(lease: str, generation: str | None = None, *, is_holder: bool = False
     )
 
 
+def waiting_for_keys(call: ApiCall[bool]) -> ApiCall[bool]:
+    """Make a revoke end only when the lease's keys are deleted."""
+    return call._replace(unfinished="the lease is revoked, but some of its keys are not deleted yet")
+
+
 # Locks and elections. An election is a lock under another path, and a semaphore one with several permits.
 
 

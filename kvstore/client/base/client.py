@@ -524,10 +524,10 @@ class Commands[Scan: BaseScan, Watch: BaseWatch[Any], Lock: BaseLock[Any]](BaseC
         return self._driver.call(keep_lease(id), timeout)
 
     def revoke(self, id: str, *, timeout: Duration | None = None) -> bool:
-        """Revoke a lease and delete its keys. Returns False if the lease did not exist."""
-        from kvstore.client.coordination import revoke
+        """Revoke a lease, and wait until its keys are deleted. Returns False if the lease did not exist."""
+        from kvstore.client.coordination import revoke, waiting_for_keys
 
-        return self._driver.call(revoke(id), timeout)
+        return self._driver.call(waiting_for_keys(revoke(id)), timeout)
 
     def queues(self, prefix: str = "", *, timeout: Duration | None = None) -> list[QueueInfo]:
         """Return the queues that have items, and whose names begin with `prefix`."""

@@ -134,9 +134,11 @@ class BaseLease[Flag: Settable]:
         self.ttl = granted.ttl_s
         """The seconds for which each renewal extends the lease."""
         self._driver = driver
-        self._revoke = coordination.revoke(self.id, is_holder=True)
+        # The generation spares a later lease with this id.
+        revoke = partial(coordination.revoke, self.id, granted.generation, is_holder=True)
+        self._revoke = revoke()
         self._renewer = self._renewer_type(driver, claim, self._revoke, self.id, "lease")
-        self._renewer.late_release = partial(coordination.revoke, self.id, granted.generation, is_holder=True)
+        self._renewer.late_release = revoke
         driver.attached.setdefault(BaseLease, WeakValueDictionary())[self.id] = self._renewer
 
     @property
@@ -169,14 +171,15 @@ class LeaseCommands[Flag: Settable](BaseLease[Flag]):
         return driver.drive(claim.renew(driver.core, driver.limit(timeout), driver.event()))
 
     def revoke(self, *, timeout: Duration | None = None) -> bool:
-        """Revoke the lease and delete its keys. Returns False if it had already ended."""
+        """Revoke the lease, and wait until its keys are deleted. Returns False if it had already ended."""
 
         def finish(did_exist: bool) -> bool:
             self._renewer.claim.gone()
             return did_exist
 
         self._renewer.claim.end()
-        return self._driver.call_then(self._revoke, self._driver.limit(timeout), finish)
+        call = coordination.waiting_for_keys(self._revoke)
+        return self._driver.call_then(call, self._driver.limit(timeout), finish)
 
 
 class BaseHeld[Flag: Settable]:

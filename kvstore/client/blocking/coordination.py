@@ -111,9 +111,6 @@ class Renewer(BaseRenewer[threading.Event]):
         self._notice_fork()  # under gevent, this thread is a greenlet and survives a fork
         if self._is_inherited or self._is_left_to_expire or self._has_left:
             return
-        if self._leaver is not None and self.late_release:
-            # The interrupted release may have been applied, and a lease's id granted again since.
-            self._release = self.late_release()
         if not claim.is_over:
             claim.end(
                 LockLost("its client was closed" if self._driver.is_closing else "its block was abandoned")

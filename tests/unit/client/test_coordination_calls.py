@@ -232,6 +232,13 @@ def test_the_end_of_a_block_leaves_a_later_lease_of_the_same_id_alone(kv: Client
     assert kv.lease_info("other").ttl_s == 40
 
 
+def test_a_block_that_has_not_noticed_its_loss_leaves_the_later_lease_alone_too(kv: Client) -> None:
+    with kv.grant(30, "worker") as lease:
+        kv.revoke("worker")
+        kv.grant(40, "worker")
+    assert (lease.revoke(), kv.lease_info("worker").ttl_s) == (False, 40)
+
+
 def test_a_lease_can_be_kept_by_hand(kv: Client) -> None:
     lease = kv.grant(5.0, "mine")
     assert lease.id == "mine"

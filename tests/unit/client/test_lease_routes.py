@@ -3,9 +3,10 @@
 import pytest
 
 from kvstore.client import AsyncClient, Client
+from kvstore.errors import OutcomeUnknown
 from kvstore.reserved import LEASE_HOMES
 from tests.support.either_client import client_of
-from tests.support.live_cluster import LiveCluster, problem
+from tests.support.live_cluster import Answer, LiveCluster, problem
 from tests.support.processes import until
 
 
@@ -56,3 +57,15 @@ def test_a_leader_that_is_cut_off_is_no_longer_preferred(kv, cluster):
     for _ in range(6):
         kv.keep_alive("a")
     assert [seen.node for seen in cluster.requests(path="/v1/leases")].count(leader) < 6
+
+
+def test_a_revoke_asks_again_until_the_keys_are_deleted(kv, cluster):
+    pending = Answer(202, {"lease": "big", "revoked": True, "pending_shards": [1]})
+    answers = [pending, pending]
+    kv.grant(30, "big")
+    cluster.before = lambda seen: answers.pop() if seen.method == "DELETE" and answers else None
+    assert kv.revoke("big")
+    assert len(cluster.requests("DELETE", "/v1/leases/big")) == 3
+    cluster.before = lambda seen: pending if seen.method == "DELETE" else None
+    with pytest.raises(OutcomeUnknown):
+        kv.revoke("big", timeout=1)
