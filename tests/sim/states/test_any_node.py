@@ -26,6 +26,7 @@ MAY_DIFFER = {
     r"\.match$|^(pubsub.\w+|info keyspace): body": "they show other questions that are under way",
     r"^(changes_cut|backup).*(lease|timeline)|^changed_leases: body.(items|mark)": "they follow random ids",
     r"^txn .*: body.as_of.\d+.1$": "any revision that the node knows the shard to have passed will do",
+    r"body.behind.\d+.bytes$": "a node whose replica is late registers a lease's shard once more in the log",
     r"wait 1 100: body": "WAIT may count more replicas than it was asked for",
 }
 """Patterns of `QUESTION: FIELD`, with the reasons."""
