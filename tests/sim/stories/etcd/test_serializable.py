@@ -9,7 +9,7 @@ from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.call import EtcdCall
 from kvstore.ports.etcd.service.keys import Keys
 from kvstore.ports.etcd.service.space import LEADERLESS_S
-from kvstore.raft.messages import AppendRequest
+from kvstore.raft.messages import AppendRequest, Heartbeat
 from kvstore.store.engine.head_cache import HeadCache
 from kvstore.store.machine import Machine
 from kvstore.wire.peer import IndexReply
@@ -21,6 +21,14 @@ from tests.support.etcd_requests import guarded
 
 def shown(stage):
     return [each.value for each in stage.call(N2, "Range", range_end=b"b", serializable=True).kvs]
+
+
+def put_and_part(stage):
+    """N2 acknowledges a put, and is cut off before it hears of the commit."""
+    stage.sift(lambda _, target, message: not (target == N2 and isinstance(message, Heartbeat)))
+    stage.call(N2, "Put", value=b"new")
+    stage.network.sift = None
+    stage.part(N2)
 
 
 def test_a_serializable_read_shows_what_its_port_has_acknowledged():
@@ -105,8 +113,7 @@ def test_a_leader_reads_no_value_that_it_would_decline():
 @pytest.mark.parametrize("outage_s", [1.5, 30.0])
 def test_a_read_that_requires_a_leader_waits_for_an_election_and_never_goes_back(outage_s):
     stage = Stage()
-    stage.call(N2, "Put", value=b"new")
-    stage.part(N2)
+    put_and_part(stage)
     stage.world.after(outage_s, stage.mend)
     request = pb.RangeRequest(key=b"a", serializable=True)
     call = LocalCall(stage.ports[N2], "Range", request, requires_leader=True)
@@ -121,8 +128,7 @@ def test_a_read_that_requires_a_leader_waits_for_an_election_and_never_goes_back
 @pytest.mark.parametrize("name", ["Range", "RangeStream"])
 def test_a_range_in_pieces_that_requires_a_leader_never_goes_back(name):
     stage = Stage()
-    stage.call(N2, "Put", value=b"new")
-    stage.part(N2)
+    put_and_part(stage)
     request = pb.RangeRequest(key=b"a", serializable=True)
     with (
         patch.object(Keys, "try_get_then", return_value=False),
@@ -141,8 +147,7 @@ def test_a_range_in_pieces_that_requires_a_leader_never_goes_back(name):
 )
 def test_a_read_with_a_short_timeout_is_answered_during_an_election(after_s, timeout_s):
     stage = Stage()
-    stage.call(N2, "Put", value=b"new")
-    stage.part(N2)
+    put_and_part(stage)
     stage.run(after_s)
     request = pb.RangeRequest(key=b"a", serializable=True)
     call = LocalCall(stage.ports[N2], "Range", request, timeout_s=timeout_s)
@@ -154,8 +159,7 @@ def test_a_read_with_a_short_timeout_is_answered_during_an_election(after_s, tim
 @pytest.mark.parametrize("timeout_s", [0.01, 0.03, 0.1, 0.14])
 def test_a_read_is_answered_although_no_heartbeat_is_overdue_yet(timeout_s):
     stage = Stage()
-    stage.call(N2, "Put", value=b"new")
-    stage.part(N2)
+    put_and_part(stage)
     request, calls = pb.RangeRequest(key=b"a", serializable=True), []
     for _ in range(40):
         calls.append(LocalCall(stage.ports[N2], "Range", request, timeout_s=timeout_s))
