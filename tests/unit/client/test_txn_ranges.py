@@ -160,7 +160,7 @@ def test_rows_count_against_the_limit_and_a_count_does_not(cluster, other):
             batch.put(f"r/{number}", "")
     assert other.transact(lambda t: t.count(prefix="r/")) == 2600
     assert len(other.transact(lambda t: t.scan(prefix="r/", limit=1000))) == 1000
-    with pytest.raises(TooLarge, match=r"1501 .*by a scan.*txn_ops_max is 1024"):
+    with pytest.raises(TooLarge, match=r"2001 .*by a scan.*txn_ops_max is 1024"):
         other.transact(lambda t: t.scan(prefix="r/"))
 
 

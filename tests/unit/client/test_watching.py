@@ -167,7 +167,7 @@ def test_where_history_is_gone_the_watch_lists_and_goes_on_from_the_list() -> No
     script = begun()
     script.lines(put(1), {"type": "compacted"})
     script.wake()
-    assert script.send.request.target == "/v1/kv?prefix=cfg%2F&limit=500"
+    assert script.send.request.target == "/v1/kv?prefix=cfg%2F&limit=1000"
     item = {"key": "cfg/1", "value": "w", "revision": 7, "create_revision": 1, "version": 2}
     script.reply(200, {"items": [item], "next": "more", "pos": "p7"})
     assert "cursor=more" in script.send.request.target
@@ -191,7 +191,7 @@ def test_a_refusal_with_410_resyncs_too_and_can_be_raised_instead() -> None:
 
 def test_a_snapshot_comes_first_where_it_is_asked_for() -> None:
     script = WatchScript(known_core(), Watched(key=b"k"), WatchOptions(5.0, has_snapshot=True))
-    assert script.send.request.target == "/v1/kv?start=k&end=k%00&limit=500"
+    assert script.send.request.target == "/v1/kv?start=k&end=k%00&limit=1000"
     script.reply(200, {"items": [], "next": None, "pos": "p3"})
     assert script.emitted == [Resynced((), "p3")]
     assert script.open.request.target == "/v1/watch?key=k&from=p3"
@@ -201,9 +201,9 @@ def test_the_snapshot_of_several_keys_is_one_scan() -> None:
     script = WatchScript(
         known_core(), Watched(b"a", more_keys=(b"b/c",)), WatchOptions(5.0, has_snapshot=True)
     )
-    assert script.send.request.target == "/v1/kv?limit=500&key=a&key=b%2Fc"
+    assert script.send.request.target == "/v1/kv?limit=1000&key=a&key=b%2Fc"
     script.reply(200, {"items": [], "next": "more", "pos": "p3"})
-    assert script.send.request.target == "/v1/kv?limit=500&cursor=more&key=a&key=b%2Fc"
+    assert script.send.request.target == "/v1/kv?limit=1000&cursor=more&key=a&key=b%2Fc"
     script.reply(200, {"items": [], "next": None, "pos": "p3"})
     assert script.emitted == [Resynced((), "p3")]
 
